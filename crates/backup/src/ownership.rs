@@ -25,6 +25,7 @@ use crate::{Result, random_id};
 
 /// The name of the records' directory.
 pub const DIRECTORY: &str = "OWNER";
+const FOREIGN: &str = "FOREIGN_";
 
 /// The default is a directory's first branch, which includes all that releases before 0.6.0 have written.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -57,6 +58,8 @@ pub struct Ownership {
     /// The branches that lead to the current one, each with the timestamp at which the history leaves it.
     ancestors: Vec<(Branch, Ts)>,
     branches: BTreeSet<Branch>,
+    /// The tokens of the backups that have a [`foreign_marker`].
+    foreign: BTreeSet<u64>,
     is_disputed: bool,
 }
 
@@ -72,6 +75,11 @@ pub fn are_diverged(a: &Manifest, b: &Manifest) -> bool {
 /// The mark by which a cluster remembers that it has started this backup.
 pub fn mark_of(backup: &Manifest) -> Option<&Mark> {
     backup.lineage.as_ref()?.marks.last()
+}
+
+/// The name of the file with which a claim excludes a backup that a copy took before the directory had an owner.
+pub fn foreign_marker(backup: &Mark) -> String {
+    format!("{FOREIGN}{:x}", backup.token)
 }
 
 impl Ownership {
@@ -94,6 +102,7 @@ impl Ownership {
         Ownership {
             is_disputed: records.last().is_some_and(|last| names.contains(&last.term.dispute_marker())),
             branches: records.iter().map(|record| record.term.branch()).collect(),
+            foreign: names.iter().filter_map(|name| hex(name.strip_prefix(FOREIGN)?)).collect(),
             records,
             ancestors,
         }
@@ -132,7 +141,9 @@ impl Ownership {
 
     /// A backup that was copied to a directory without an owner belongs there, whatever its branch is.
     pub fn has_backup(&self, backup: &Manifest) -> bool {
-        self.records.is_empty() || self.has(Branch(backup.branch), Ts(backup.snapshot_ts.max(backup.finished_ts)))
+        let is_marked = mark_of(backup).is_some_and(|mark| self.foreign.contains(&mark.token));
+        let is_inherited = self.has(Branch(backup.branch), Ts(backup.snapshot_ts.max(backup.finished_ts)));
+        self.records.is_empty() || (is_inherited && !is_marked)
     }
 }
 

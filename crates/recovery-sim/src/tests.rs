@@ -41,6 +41,8 @@ const BUGS: &[(&str, &str, &str)] = &[
 /// The sequences with which the model has found a bug, and their seeds.
 const FINDS: &[(u64, &str)] = &[
     (0, "clone,backup:on=2,follow,wait:pick=4"),
+    (0, "backup,clone,backup:on=2,claim"),
+    (0, "backup,move,backup:on=2,claim:on=2,claim"),
     (0, "follow,stray,kill-follower,follow"),
     (
         106_561,

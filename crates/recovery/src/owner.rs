@@ -19,6 +19,7 @@
 //! The copy may be the faster one. The cluster that stops therefore disputes the directory, which ends all pruning until the
 //! operator runs [`claim`] in the original. RFC 35 has the other cases.
 
+mod authors;
 mod claim;
 pub(crate) mod marks;
 #[cfg(test)]
@@ -34,6 +35,7 @@ use base::{ClusterLevel, Ts, runtime};
 use proto::ferrite_backup::{Mark, Marks};
 use xxhash_rust::xxh3::xxh3_64;
 
+pub use self::authors::Authors;
 pub use self::claim::{Takeover, claim, plan_claim};
 use crate::Connections;
 use crate::follower::PD_TIMEOUT;

@@ -3,12 +3,13 @@
 use std::io::Write;
 
 use anyhow::{Result, bail};
-use backup::{Location, log};
+use backup::log;
 use base::Ts;
-use recovery::owner::{self, Takeover};
+use recovery::owner::{self, Authors, Takeover};
 use recovery::schedules::Link;
 
 use crate::Args;
+use crate::backup_key::KeyArgs;
 use crate::output::Output;
 
 /// Make this cluster the only one that may write to a directory of backups.
@@ -19,20 +20,35 @@ use crate::output::Output;
 pub struct ClaimArgs {
     /// The directory that contains the backups. For a schedule, it ends with the schedule's name.
     url: String,
+    #[command(flatten)]
+    key: KeyArgs,
     /// Confirm that this cluster is the original.
     #[arg(long)]
     yes: bool,
 }
 
 pub async fn run(global: &Args, out: &mut Output<impl Write>, args: &ClaimArgs) -> Result<bool> {
-    let location = Location::parse(&args.url)?;
+    let (location, _) = args.key.location_to_read(&args.url)?;
     let link = Link::connect(&crate::site(global)).await?;
     let clock = link.connections.clock_map().await?;
+    let authors = Authors::read(&link.connections, &location).await?;
+    let of_copies = Vec::from_iter(authors.of_copies.iter().map(|(backup, _)| backup.to_string()));
+    if let Some(error) = authors.unreadable.first() {
+        let count = authors.unreadable.len();
+        super::warn(&format!(
+            "cannot check which cluster has taken {count} of the backups: {error}"
+        ));
+    }
     if !args.yes {
         let foreign = |files: &str| {
             format!("{files} will be foreign: those backups stay, but `restore --to-time` will use neither them nor that log")
         };
         let effect = match owner::plan_claim(&link.connections, &location).await? {
+            Takeover::Uncontested | Takeover::Exclusive if !of_copies.is_empty() => Some(format!(
+                "only this cluster will be able to write to {location}, and `restore --to-time` will ignore the backups of its \
+                 copies: {}",
+                of_copies.join(", ")
+            )),
             Takeover::Uncontested => None,
             Takeover::Exclusive => Some(format!("no other copy of this cluster will be able to write to {location}")),
             Takeover::Fork(Ts(0)) => Some(foreign(&format!("everything in {location}"))),
@@ -53,6 +69,7 @@ pub async fn run(global: &Args, out: &mut Output<impl Write>, args: &ClaimArgs) 
     out.card(vec![
         ("location", location.to_string().into()),
         ("foreign_after", fork.into()),
+        ("foreign_backups", of_copies.into()),
     ])?;
     Ok(true)
 }

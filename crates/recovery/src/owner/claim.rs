@@ -1,4 +1,4 @@
-//! Makes a cluster the owner of a directory, at the operator's request. One new record does that, and nothing is deleted.
+//! Makes a cluster the owner of a directory, at the operator's request. One new record does that, and no backup is deleted.
 
 use backup::directory::Directory;
 use backup::error::Rival;
@@ -6,7 +6,7 @@ use backup::ownership::{Branch, Ownership, Record, Term};
 use backup::{Error, Location, Result, log};
 use base::{ClusterLevel, Ts, runtime};
 
-use super::{Owner, Ticket, marks};
+use super::{Authors, Owner, Ticket, marks};
 use crate::Connections;
 
 /// What a claim changes.
@@ -28,12 +28,19 @@ pub async fn plan_claim(connections: &Connections, location: &Location) -> Resul
 /// Makes this cluster the only one that may write to `location`, and ends a dispute. Repeating it is harmless.
 pub async fn claim(connections: &Connections, location: &Location) -> Result<Takeover> {
     let directory = Directory::open(location.clone())?;
-    let (takeover, found) = plan(connections, &directory).await?;
+    let takeover = take_over(connections, &directory).await?;
+    // From here on, no backup of a copy can finish unless it is listed.
+    Authors::read(connections, location).await?.record(&directory).await?;
+    Ok(takeover)
+}
+
+async fn take_over(connections: &Connections, directory: &Directory) -> Result<Takeover> {
+    let (takeover, found) = plan(connections, directory).await?;
     let previous = found.term().unwrap_or_default();
     match takeover {
-        Takeover::Uncontested => return Owner::open(connections, &directory).await?.confirm().await.map(|()| takeover),
+        Takeover::Uncontested => return Owner::open(connections, directory).await?.confirm().await.map(|()| takeover),
         // This moves the fork to the present.
-        Takeover::Exclusive => Owner::new(connections, &directory, previous)?.confirm().await?,
+        Takeover::Exclusive => Owner::new(connections, directory, previous)?.confirm().await?,
         Takeover::Fork(_) => {}
     }
     let (parent, fork_ts) = fork(connections, &found).await?;
@@ -44,7 +51,7 @@ pub async fn claim(connections: &Connections, location: &Location) -> Result<Tak
         parent,
         fork_ts,
     };
-    let owner = Owner::new(connections, &directory, term)?;
+    let owner = Owner::new(connections, directory, term)?;
     let Ticket(mark) = owner.ticket(&[]).await?;
     owner.record(mark).await?;
     Ok(takeover)
