@@ -21,6 +21,8 @@ pub struct Point {
     pub directory: Location,
     /// All directories of its cluster that were found. Each may record newer grants and revocations.
     pub neighbors: Vec<Location>,
+    /// The directory has an owner, so it holds one history.
+    pub is_owned: bool,
     /// The selected keys. The backup may have more.
     pub keys: Vec<Span>,
     /// Name whatever `latest` has passed over.
@@ -86,6 +88,7 @@ pub async fn find(from: &Location, target: Target, selection: &Selection) -> Res
         backup: choice.backup.location.clone(),
         replay: None,
         directory: series.catalog.location().clone(),
+        is_owned: series.catalog.ownership.term().is_some(),
         keys: series.keys,
         warnings: choice.warnings,
         outdated: choice.outdated,

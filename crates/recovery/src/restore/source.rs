@@ -2,11 +2,12 @@
 
 use backup::directory::Directory;
 use backup::log::Target;
+use backup::ownership::mark_of;
 use backup::stored::Backup;
 use backup::summary::Summary;
 use backup::tikv::TikvBackup;
 use backup::{Error, Location, ReadOptions, Result, Selection, catalog};
-use proto::ferrite_backup::{DataFile, Family, Manifest, Rewrite, Span, StoredFile};
+use proto::ferrite_backup::{DataFile, Family, Manifest, Mark, Rewrite, Span, StoredFile};
 use proto::ferrite_tenant::Policy;
 
 use super::batches::Files;
@@ -30,6 +31,8 @@ pub struct Source {
     pub incomplete: Vec<u32>,
     /// Why `latest` leaves out later changes of some selected keys.
     pub outdated: Option<String>,
+    /// The mark of the backup, if `latest` has chosen it in a directory to which copies of its cluster can write.
+    pub unconfirmed: Option<Mark>,
     /// A small file of each location, with which the stores prove that they can read it.
     pub probes: Vec<(Location, DataFile)>,
     /// The directory and the ID of each backup that a prune could delete, increments first.
@@ -95,7 +98,9 @@ impl Source {
                 .flat_map(Backup::families)
                 .find(|family| *family == i32::from(Family::Txn)),
         );
+        let is_unconfirmed = target == Target::Latest && !point.is_owned && point.replay.is_none();
         let mut source = Source {
+            unconfirmed: mark_of(&header).copied().filter(|_| is_unconfirmed),
             spans: point.keys,
             outdated: point.outdated,
             warnings: point.warnings,
@@ -137,6 +142,7 @@ impl Source {
             neighbors: Vec::new(),
             incomplete: Vec::new(),
             outdated: None,
+            unconfirmed: None,
             probes: vec![(location.clone(), backup.index_file.clone())],
             prunable: Vec::new(),
             files: Files {
@@ -161,6 +167,7 @@ impl Source {
             neighbors: vec![chain[0].directory.location.join("..")],
             incomplete: manifest.incomplete_keyspaces.clone(),
             outdated: None,
+            unconfirmed: None,
             probes: chain.iter().map(probe).collect(),
             prunable: chain
                 .iter()

@@ -18,6 +18,7 @@ use super::batches::{Batches, Mapping};
 use super::source::Source;
 use super::{Destination, RestoreOptions};
 use crate::metadata::Metadata;
+use crate::owner::marks;
 use crate::{Cluster, lease, tenants};
 
 /// A backup has nothing of a keyspace that was removed this long before it. Cutting all of those out would read files repeatedly.
@@ -57,6 +58,7 @@ impl Work {
                 "it requires --api-version {required}, but the cluster uses {actual}"
             )));
         }
+        check_author(cluster, &source).await?;
         let selected = options.selection.within(api, &source.spans, &source.metadata.keyspaces)?;
         let removed = select_keyspaces(&mut source, &selected, options)?;
         let policy = SavedPolicy::read(options, &source, &selected).await?;
@@ -166,6 +168,19 @@ impl Work {
             after_ms: self.summary.snapshot_time.0,
             until_ms: ExpiryClock::new(&map).time_of(now).max(map.time_of(now)).0,
         }))
+    }
+}
+
+/// Fails if `latest` would replace a cluster's data with that of its copy.
+async fn check_author(cluster: &Cluster, source: &Source) -> Result<()> {
+    match &source.unconfirmed {
+        Some(mark) if source.summary.cluster_id == cluster.id() && marks::lineage(cluster).await?.lacks(mark) => {
+            Err(Error::NotLatest {
+                reason: format!("{} is a backup of another copy of this cluster", source.summary.location),
+                ts: source.summary.snapshot_ts,
+            })
+        }
+        _ => Ok(()),
     }
 }
 
