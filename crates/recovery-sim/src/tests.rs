@@ -48,6 +48,11 @@ const FINDS: &[(u64, &str)] = &[
         106_561,
         "schedule,backup:pick=4:gc@75,prune:pick=2,schedule:pick=4:abandon@263",
     ),
+    (
+        106_933,
+        "schedule:backup@224,prune:on=1:pick=2:keys=a:prune@35,follow:on=2:dir=1:pick=5:keys=b,\
+         restore-latest:on=2:pick=2:keys=a,restore-latest:pick=6:keys=b:kill@349",
+    ),
     (0, "flashback:abandon@90,schedule:pick=1"),
     (0, "switch-over:abandon@175,give-up"),
     (1, "switch-over:abandon@440,fail-over"),

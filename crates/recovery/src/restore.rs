@@ -25,6 +25,7 @@ mod verify;
 mod work;
 
 use backup::log::Target;
+use backup::summary::Summary;
 use backup::{Error, Location, ReadOptions, Report, Result};
 use base::runtime;
 use bytes::Bytes;
@@ -225,13 +226,16 @@ impl Run<'_> {
 /// Checks that the restore may replace the unfinished jobs on its keys. Returns the number of files to skip if it resumes one.
 fn check_earlier(options: &RestoreOptions, work: &Work, earlier: &[Job]) -> Result<Option<usize>> {
     lease::check_no_recovery_point(earlier)?;
-    if options.restart {
-        return Ok(None);
-    }
-    // If the log follows this cluster, its latest time now shows the half restored keys.
-    let (subject, ts) = (options.from.to_string(), work.summary.snapshot_ts.0);
+    check_same_time(options, &work.summary, earlier)?;
+    Ok(files_done(work, earlier).filter(|_| !options.restart))
+}
+
+/// Fails if `latest` has moved since an unfinished run. If the log follows this cluster, it now shows the half restored keys.
+fn check_same_time(options: &RestoreOptions, chosen: &Summary, earlier: &[Job]) -> Result<()> {
+    let (subject, ts) = (options.from.to_string(), chosen.snapshot_ts.0);
     let has_moved = |job: &&Job| job.kind == proto::jobs::RESTORE && job.subject == subject && job.snapshot_ts != ts;
     if matches!(options.to_time, Some(Target::Latest))
+        && !options.restart
         && let Some(Job { id, snapshot_ts, .. }) = earlier.iter().find(has_moved)
     {
         return Err(Error::Unfinished(format!(
@@ -239,7 +243,7 @@ fn check_earlier(options: &RestoreOptions, work: &Work, earlier: &[Job]) -> Resu
              restore the latest time"
         )));
     }
-    Ok(files_done(work, earlier))
+    Ok(())
 }
 
 /// The number of files that an interrupted run of the same restore has ingested.

@@ -67,19 +67,6 @@ impl Work {
             Some(destination) => Some(rewrite(cluster, destination, coverage.keyspace_id).await?),
             None => None,
         };
-        if let Some(replay) = &source.replay {
-            match replay.find_gap(&selected).await? {
-                Some(Error::Gap { keys, .. }) if options.allow_gaps => source.warnings.push(format!(
-                    "the log has a gap at this time, so the restore of {keys} may be incomplete, and so may that of other deleted \
-                     or ingested ranges; see `ferrite ctl backup list`"
-                )),
-                Some(gap) => return Err(gap),
-                None => {}
-            }
-            let layers = replay.layers(cluster, &selected, source.files.chain.len(), report).await?;
-            source.id = format!("{}/{:x}", source.id, layers.id);
-            source.files.log = Some(layers);
-        }
         let mapping = Mapping {
             api,
             selected,
@@ -87,6 +74,27 @@ impl Work {
             removed,
         };
         let spans = Vec::from_iter(mapping.selected.iter().filter_map(|span| mapping.translate(span)));
+        if let Some(replay) = &source.replay {
+            match replay.find_gap(&mapping.selected).await? {
+                Some(Error::Gap { keys, .. }) if options.allow_gaps => source.warnings.push(format!(
+                    "the log has a gap at this time, so the restore of {keys} may be incomplete, and so may that of other deleted \
+                     or ingested ranges; see `ferrite ctl backup list`"
+                )),
+                Some(gap) => {
+                    // An interrupted run of this command may have caused the gap.
+                    let mut earlier = lease::recorded(cluster).await?.unfinished;
+                    earlier.retain(|job| span::overlap(&job.spans, &spans));
+                    super::check_same_time(options, &source.summary, &earlier)?;
+                    return Err(gap);
+                }
+                None => {}
+            }
+            let layers = replay
+                .layers(cluster, &mapping.selected, source.files.chain.len(), report)
+                .await?;
+            source.id = format!("{}/{:x}", source.id, layers.id);
+            source.files.log = Some(layers);
+        }
         let batches = Batches::new(source.files, mapping, report).await?;
         if batches.part_count() == 0 && !options.allow_empty {
             return Err(Error::NoData(coverage));
