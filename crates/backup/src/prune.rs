@@ -81,6 +81,8 @@ pub struct Plan {
     /// Oldest first.
     pub decisions: Vec<Decision>,
     pub log: Option<LogDecision>,
+    /// [`apply`] fails until the directory is claimed.
+    pub is_disputed: bool,
     directory: Directory,
     keep: Duration,
     now: WallTime,
@@ -132,7 +134,10 @@ impl Plan {
         let mut catalog = Catalog::of(directory, &ReadOptions::default(), None).await?;
         catalog.check_files_exist(report).await;
         let Catalog {
-            directory, backups, log, ..
+            directory,
+            backups,
+            log,
+            ownership,
         } = catalog;
         // Without its jumps, a timestamp seems younger than it is, which only keeps more.
         let clock = log.as_ref().map(|log| log.clock.clone()).unwrap_or_default();
@@ -153,6 +158,7 @@ impl Plan {
         Ok(Plan {
             decisions,
             log,
+            is_disputed: ownership.is_disputed(),
             directory,
             keep,
             now,

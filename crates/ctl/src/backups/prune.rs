@@ -45,6 +45,10 @@ pub async fn run(out: &mut Output<impl Write>, args: &PruneArgs) -> Result<bool>
     } else {
         prune::plan(&location, args.keep.0, WallTime::now()).await?
     };
+    if plan.is_disputed {
+        let location = location.to_string();
+        super::warn(&backup::Error::Disputed { location }.to_string());
+    }
     let decisions = &plan.decisions;
     if decisions.is_empty() && plan.log.is_none() {
         eprintln!("no backups in {location}");
