@@ -28,6 +28,17 @@ const BOXED: [&str; 10] = [
 /// Packages that Ferrite only calls. Omitting their servers saves compile time.
 const NOT_SERVED: [&str; 2] = ["routerpb", "tsopb"];
 
+/// Responses that are sent in pages. `src/rpc/paged.rs` names their lists.
+const PAGED: [&str; 7] = [
+    ".ferrite_pd.HotAnswer",
+    ".ferrite_pd.KeyspacesAnswer",
+    ".ferrite_pd.OperatorsAnswer",
+    ".ferrite_pd.SchedulingAnswer",
+    ".ferrite_tenant.DescribeResponse",
+    ".ferrite_tenant.SyncResponse",
+    ".pdpb.GetAllKeyspacesGCStatesResponse",
+];
+
 fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo:rerun-if-changed=proto");
     let mut files = fs::read_dir("proto")?
@@ -88,6 +99,8 @@ fn write_server(service: &Service, code: &mut String) {
         };
         let sent = if method.server_streaming {
             format!("respond_with_stream(tonic::codegen::BoxStream<super::{response}>)")
+        } else if is_paged(method) {
+            format!("respond_with_pages(super::{response}) after negotiate_pages")
         } else {
             format!("respond_with_message(super::{response})")
         };
@@ -107,6 +120,7 @@ fn write_client(service: &Service, code: &mut String) {
         let one = format!("impl tonic::IntoRequest<super::{request}>");
         let many = format!("impl tonic::IntoStreamingRequest<Message = super::{request}>");
         let call = match (method.client_streaming, method.server_streaming) {
+            (false, false) if is_paged(method) => format!("paged({one}) -> super::{response}"),
             (false, false) => format!("unary({one}) -> super::{response}"),
             (true, false) => format!("client_streaming({many}) -> super::{response}"),
             (false, true) => format!("server_streaming({one}) -> tonic::Streaming<super::{response}>"),
@@ -116,6 +130,10 @@ fn write_client(service: &Service, code: &mut String) {
         *code += &format!("{:?} => {}: {call};\n", path(service, method), method.name);
     }
     *code += "}\n}\n}\n";
+}
+
+fn is_paged(method: &Method) -> bool {
+    PAGED.contains(&method.output_proto_type.as_str())
 }
 
 fn path(service: &Service, method: &Method) -> String {

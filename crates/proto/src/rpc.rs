@@ -4,11 +4,12 @@
 //! decoding. On the wire, each message has a five-byte prefix, and the status follows in the trailers. Incoming messages may be
 //! compressed with gzip, which clients use between zones. Outgoing ones are never compressed.
 //!
-//! Apart from error texts, the behavior equals that of tonic's generated code. `tests/rpc.rs` compares them.
+//! Apart from error texts and pages, the behavior equals that of tonic's generated code. `tests/rpc.rs` compares them.
 
 pub mod client;
 pub mod fields;
 pub mod incoming;
+pub mod paged;
 pub mod server;
 pub mod stream;
 
@@ -44,6 +45,8 @@ pub struct Limits {
     /// Replaces `received_bytes` on streams whose messages are batches of requests.
     pub joined_bytes: Option<usize>,
     pub sent_bytes: usize,
+    /// The client accepts the response in pages.
+    pub is_paged: bool,
     /// Counts the memory of unary requests.
     pub meter: Option<incoming::Meter>,
 }
@@ -54,6 +57,7 @@ impl Default for Limits {
             received_bytes: 4 << 20,
             joined_bytes: None,
             sent_bytes: usize::MAX,
+            is_paged: false,
             meter: None,
         }
     }

@@ -17,9 +17,6 @@ use tonic::transport::Channel;
 
 use super::{Error, unsupported};
 
-/// Above the size of the most grants and quotas that PD accepts.
-const POLICY_BYTES_MAX: usize = 32 << 20;
-
 /// Why a request to the leader failed.
 pub enum CallError {
     Header(proto::pdpb::Error),
@@ -201,8 +198,7 @@ pub async fn call(channel: Channel, header: RequestHeader, request: Request) -> 
             Ok(Reply::SafePoints(all))
         }
         Request::Tenants(pd::TenantRequest::Sync(report)) => {
-            let mut tenants = TenantsClient::new(channel).max_decoding_message_size(POLICY_BYTES_MAX);
-            match tenants.sync(report).await {
+            match TenantsClient::new(channel).sync(report).await {
                 Ok(response) => Ok(Reply::TenantSync(Box::new(response.into_inner()))),
                 // An older member cannot lead once there is a policy. Only a leader serves the second call.
                 Err(status) if status.code() == tonic::Code::Unimplemented => {

@@ -15,7 +15,7 @@ use tonic::metadata::MetadataMap;
 use tonic::{Code, IntoRequest, IntoStreamingRequest, Request, Response, Status, Streaming};
 use tonic_prost::ProstCodec;
 
-use super::{Limits, Undecoded, Whole, decode, encode, encoding, headers};
+use super::{Limits, Undecoded, Whole, check_length, decode, encode, encoding, headers, paged};
 
 /// Carries calls to a server, as tonic's channel does.
 pub trait Transport:
@@ -31,7 +31,7 @@ impl<T> Transport for T where
 {
 }
 
-/// Fits each list that has a limit of its own instead of pages, such as all keyspaces. See docs/reference/limits.md.
+/// Fits each list that has a limit of its own instead of pages, such as the jobs. See docs/reference/limits.md.
 pub const RESPONSE_BYTES_MAX: usize = 64 << 20;
 
 /// Generates a service's client. Invoke it in a separate module.
@@ -105,6 +105,20 @@ pub async fn unary<Q: Message, A: Message + Default>(
     Ok(Response::from_parts(metadata, decode(message)?, extensions))
 }
 
+/// A unary call that accepts its response in pages.
+pub async fn paged<Q: Message, A: Message + Default>(
+    channel: &mut impl Transport,
+    limits: Limits,
+    path: &'static str,
+    request: impl IntoRequest<Q>,
+) -> Result<Response<A>, Status> {
+    let (metadata, extensions, message) = request.into_request().into_parts();
+    let mut headers = metadata.into_headers();
+    headers.insert(paged::HEADER, HeaderValue::from_static("accept"));
+    let request = Request::from_parts(MetadataMap::from_headers(headers), extensions, message);
+    unary::<Q, A>(channel, limits, path, request).await
+}
+
 pub async fn client_streaming<Q: Message + 'static, A: Message + Default + 'static>(
     channel: &mut impl Transport,
     limits: Limits,
@@ -171,7 +185,7 @@ fn exchange<'a>(
             None => {}
         }
         let mut messages = Streaming::new_response(Undecoded, body, head.status, encoding, Some(bytes_max));
-        let message = match messages.message().await {
+        let mut message = match messages.message().await {
             Ok(message) => message.ok_or_else(no_message)?,
             Err(mut status) => {
                 let mut metadata = std::mem::take(status.metadata_mut()).into_headers();
@@ -180,11 +194,30 @@ fn exchange<'a>(
                 return Err(status);
             }
         };
+        if let Some(count) = head.headers.remove(paged::HEADER) {
+            message = join_pages(message, &mut messages, count).await?;
+        }
         let trailers = messages.trailers().await?.unwrap_or_default();
         head.headers.extend(trailers.into_headers());
         let metadata = MetadataMap::from_headers(head.headers);
         Ok(Response::from_parts(metadata, message, head.extensions))
     })
+}
+
+/// Concatenated messages decode as one, with their lists joined.
+async fn join_pages(first: Bytes, others: &mut Streaming<Bytes>, announced: HeaderValue) -> Result<Bytes, Status> {
+    let (mut joined, mut count) = (Vec::from(first), 1_usize);
+    while let Some(page) = others.message().await? {
+        check_length(joined.len() + page.len(), paged::TOTAL_BYTES_MAX)?;
+        joined.extend_from_slice(&page);
+        count += 1;
+    }
+    if announced.to_str().ok().and_then(|text| text.parse().ok()) != Some(count) {
+        return Err(Status::unavailable(format!(
+            "the response has {count} pages instead of {announced:?}: repeat the call"
+        )));
+    }
+    Ok(joined.into())
 }
 
 fn to_http(request: Request<Bytes>, path: &'static str) -> http::Request<Body> {

@@ -8,12 +8,13 @@ use http::{HeaderMap, HeaderValue, Request as HttpRequest, Response as HttpRespo
 use prost::Message;
 use tonic::body::Body;
 use tonic::codec::{CompressionEncoding, Streaming};
-use tonic::codegen::BoxStream;
+use tonic::codegen::{BoxStream, tokio_stream};
 use tonic::metadata::MetadataMap;
 use tonic::{Request, Response, Status};
 
 use super::fields::{self, Check, Checked};
 use super::incoming::{Batches, Messages};
+use super::paged::{self, Paged};
 use super::stream::{Outgoing, StreamBody};
 use super::{Limits, Whole, decode, encode, encoding, headers};
 
@@ -25,7 +26,7 @@ const INFLATED_MAX: usize = 64 << 20;
 /// The server passes the result of `$receive` to `$called`, which is `$method` or, for a stream of batches, `$encoded`.
 macro_rules! service {
     ($(#[$service_doc:meta])* $name:literal as $service:ident, $server:ident {
-        $($(#[$doc:meta])* $path:literal => $method:ident($request:ty) -> $result:ident($response:ty):
+        $($(#[$doc:meta])* $path:literal => $method:ident($request:ty) -> $result:ident($response:ty) $(after $negotiate:ident)?:
             $receive:ident, $called:ident $(, $encoded:ident($batches:ty))?;)*
     }) => {
         use std::convert::Infallible;
@@ -120,6 +121,7 @@ macro_rules! service {
                 let (service, limits) = (self.service.clone(), self.limits);
                 match request.uri().path() {
                     $($path => Box::pin(async move {
+                        $(let limits = server::$negotiate(request.headers(), limits);)?
                         let result = match server::$receive(request, limits).await {
                             Ok(request) => service.$called(request).await,
                             Err(status) => Err(status),
@@ -179,6 +181,25 @@ pub fn respond_with_message<A: Message>(result: Result<Response<A>, Status>, lim
         let body = whole(encode(&message, limits.sent_bytes)?);
         Ok(Response::from_parts(metadata, body, extensions))
     }))
+}
+
+/// Records whether the client accepts pages.
+pub fn negotiate_pages(headers: &HeaderMap, limits: Limits) -> Limits {
+    let is_paged = headers.contains_key(paged::HEADER);
+    Limits { is_paged, ..limits }
+}
+
+/// Builds a unary response, in pages if it is large and the client accepts them.
+pub fn respond_with_pages<A: Paged + 'static>(result: Result<Response<A>, Status>, limits: Limits) -> HttpResponse<Body> {
+    let pages = match result {
+        Ok(whole) if limits.is_paged && whole.get_ref().encoded_len() > crate::page::BYTES => whole.map(A::into_pages),
+        other => return respond_with_message(other, limits),
+    };
+    let count = pages.get_ref().len();
+    let stream = pages.map(|pages| -> BoxStream<A> { Box::pin(tokio_stream::iter(pages.into_iter().map(Ok))) });
+    let mut response = respond_with_stream(Ok(stream), limits);
+    response.headers_mut().insert(paged::HEADER, count.into());
+    response
 }
 
 /// Builds a streaming response.
