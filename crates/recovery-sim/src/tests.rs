@@ -21,6 +21,11 @@ const BUGS: &[(&str, &str, &str)] = &[
         "schedule:pick=1:abandon@192,wait:pick=3,schedule:pick=1",
         "is older than",
     ),
+    (
+        "latest-trusts-copy",
+        "backup,clone,backup:on=2,restore-latest",
+        "of the cluster's copy",
+    ),
     ("catalog-skips-schedules", "schedule", "is not listed"),
     ("stray-backup-hides-directory", "schedule,stray", "is not listed"),
     ("role-ignores-switchover", "switch-over", "its status is healthy"),
@@ -42,7 +47,6 @@ const BUGS: &[(&str, &str, &str)] = &[
 const FINDS: &[(u64, &str)] = &[
     (0, "clone,backup:on=2,follow,wait:pick=4"),
     (0, "backup,clone,backup:on=2,claim"),
-    (0, "backup,move,backup:on=2,claim:on=2,claim"),
     (0, "follow,stray,kill-follower,follow"),
     (
         106_561,

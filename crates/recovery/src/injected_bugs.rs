@@ -13,5 +13,7 @@ base::injected_bugs! {
         ResumedBackupServesLaterRequest = "resumed-backup-serves-later-request",
         /// A copy of a cluster writes to the directory of its original.
         OwnerIsNotChecked = "owner-is-not-checked",
+        /// `latest` replaces a cluster's data with a backup of its copy.
+        LatestTrustsCopy = "latest-trusts-copy",
     }
 }

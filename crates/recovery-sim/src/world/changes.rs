@@ -200,7 +200,12 @@ impl World {
                 {
                     keys = backup.keys;
                 }
-                ("a restore", &KINDS[..], Visibility::Restore, self.origins(restore, &summary)?)
+                (
+                    "a restore",
+                    &KINDS[..],
+                    Visibility::Restore,
+                    self.origins(on, restore, &summary)?,
+                )
             }
         };
         let mut found = Vec::new();

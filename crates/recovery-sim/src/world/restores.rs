@@ -1,11 +1,12 @@
 //! [`Restore`]: what the operator asks to restore, whether that must succeed, and whose data it may return.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
+use std::rc::Rc;
 
 use anyhow::{Context, Result, ensure};
 use backup::log::{self, Target};
 use backup::summary::Summary;
-use backup::{Error, ReadOptions};
+use backup::{Error, ReadOptions, ownership};
 use base::Ts;
 use history::timeline::Window;
 use recovery::{Plan, RestoreOptions, Selection};
@@ -29,6 +30,8 @@ pub struct Restore {
     point: Option<Point>,
     /// How often the directory had been claimed at the start.
     claims: usize,
+    /// `latest` was refused, and the operator has chosen the time that the error names.
+    is_overridden: Rc<Cell<bool>>,
 }
 
 impl Restore {
@@ -66,7 +69,8 @@ impl Restore {
                 }
                 // A log has no base yet. The time that the error names must still be the newest that was promised.
                 Err(Error::NotLatest { ts, .. }) if options.to_time == Some(Target::Latest) => {
-                    options.to_time = Some(Target::Ts(ts))
+                    options.to_time = Some(Target::Ts(ts));
+                    self.is_overridden.set(true);
                 }
                 outcome => return Ok(outcome.map(drop)?),
             }
@@ -121,6 +125,7 @@ impl World {
             to_time,
             point,
             claims,
+            is_overridden: Rc::default(),
         };
         // Instead of repeating an abandoned restore, the operator may restore something else over it.
         if may_supersede
@@ -179,7 +184,7 @@ impl World {
     }
 
     /// Checks that the restore has chosen the right point, and returns what the data may be there.
-    pub(super) fn origins(&self, restore: &Restore, summary: &Summary) -> Result<Vec<Origin>> {
+    pub(super) fn origins(&self, on: usize, restore: &Restore, summary: &Summary) -> Result<Vec<Origin>> {
         let (ts, directory) = (summary.snapshot_ts, &self.directories[restore.dir]);
         self.journal.note(format_args!("it has chosen {ts} of {}", summary.location));
         let is_reclaimed = directory.claims != restore.claims;
@@ -205,6 +210,20 @@ impl World {
         });
         if restore.to_time.is_none() {
             return Ok(vec![of_backup.context("it has restored another backup")?]);
+        }
+        if let Some(Origin { cluster, .. }) = of_backup
+            && restore.to_time == Some(Target::Latest)
+            && !restore.is_overridden.get()
+            && summary.cluster_id == self.clusters[on].pd().cluster_id()
+        {
+            let records = format!("{}/{}/", directory.path, ownership::DIRECTORY);
+            let is_owned = self
+                .bucket
+                .with(|objects| objects.keys().any(|path| path.starts_with(&records)));
+            ensure!(
+                is_owned || self.inherits(on, Point { cluster, ts }),
+                "`latest` has chosen a backup of the cluster's copy"
+            );
         }
         let heirs = self.heirs(restore.dir);
         ensure!(

@@ -17,6 +17,7 @@ use super::access::SavedPolicy;
 use super::batches::{Batches, Mapping};
 use super::source::Source;
 use super::{Destination, RestoreOptions};
+use crate::injected_bugs::{self, Bug};
 use crate::metadata::Metadata;
 use crate::owner::marks;
 use crate::{Cluster, lease, tenants};
@@ -182,6 +183,7 @@ impl Work {
 /// Fails if `latest` would replace a cluster's data with that of its copy.
 async fn check_author(cluster: &Cluster, source: &Source) -> Result<()> {
     match &source.unconfirmed {
+        _ if injected_bugs::on(Bug::LatestTrustsCopy) => Ok(()),
         Some(mark) if source.summary.cluster_id == cluster.id() && marks::lineage(cluster).await?.lacks(mark) => {
             Err(Error::NotLatest {
                 reason: format!("{} is a backup of another copy of this cluster", source.summary.location),
