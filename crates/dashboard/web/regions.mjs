@@ -60,7 +60,7 @@ const list = ({ regions, next }, total) => {
     ['Keys', keyCount, 'number'],
   ]);
   const note = muted('Sizes and keys are estimates that include old versions. They can be about two minutes old.');
-  return card('Regions in key order', paging, el('div', '', rows, el('p', '', note)));
+  return card('Regions in key order', paging, el('div', '', rows, el('p', 'footnote', note)));
 };
 
 /** A store that responds knows its role better than PD does. @type {(replica: Replica) => string} */
