@@ -37,6 +37,12 @@ pub struct Directory {
 #[derive(PartialEq)]
 pub(crate) struct Stamp(object_store::ObjectMeta, Option<(i64, i64)>);
 
+impl Stamp {
+    pub(crate) fn modified(&self) -> WallTime {
+        WallTime(u64::try_from(self.0.last_modified.timestamp_millis()).unwrap_or(0))
+    }
+}
+
 impl Directory {
     pub fn open(location: Location) -> Result<Directory> {
         Directory::new(Client::new(&location)?, location)
@@ -84,14 +90,34 @@ impl Directory {
 
     /// Like [`Directory::list`], for a directory whose files may be replaced faster than their sizes can be read.
     pub async fn names(&self) -> Result<Names> {
-        let Some(path) = self.local_path() else {
-            return Ok(Names {
-                files: self.list_bucket().await?.files.into_keys().collect(),
-                consistency: Consistency::Ordered,
-            });
+        if self.local_path().is_some() {
+            return self.collect_names().await;
+        }
+        Ok(Names {
+            files: self.list_bucket().await?.files.into_keys().collect(),
+            consistency: Consistency::Ordered,
+        })
+    }
+
+    /// Like [`Directory::names`], but holds only what `C` keeps of them. In a bucket, it also pages through all subdirectories.
+    pub(crate) async fn collect_names<C: Default + Extend<String> + Send + 'static>(&self) -> Result<Names<C>> {
+        if let Some(path) = self.local_path() {
+            let listed = unblock(move || listing::names(&path)).await;
+            return listed.map_err(|error| self.failed("", &error));
+        }
+        let depth = self.prefix.parts().count() + 1;
+        let list = || async {
+            let (mut objects, mut files) = (self.client.store().list(Some(&self.prefix)), C::default());
+            while let Some(object) = objects.next().await {
+                let path = object?.location;
+                files.extend(path.filename().filter(|_| path.parts().count() == depth).map(str::to_owned));
+            }
+            Ok(files)
         };
-        let listed = unblock(move || listing::names(&path)).await;
-        listed.map_err(|error| self.failed("", &error))
+        Ok(Names {
+            files: self.client.call(list).await.map_err(|error| self.failed("", &error))?,
+            consistency: Consistency::Ordered,
+        })
     }
 
     async fn list_bucket(&self) -> Result<Listing> {
@@ -283,10 +309,13 @@ impl Directory {
         if names.is_empty() {
             return Ok(());
         }
-        let not_deleted = |reason: String| Error::NotDeleted {
-            location: self.location.to_string(),
-            reason,
-        };
+        self.delete_unconfirmed(names).await?;
+        let left = self.names().await?.files;
+        self.check_deleted(names.iter().find(|name| left.contains(*name)).map(String::as_str))
+    }
+
+    /// A service may report success and keep a file, so the caller must list the directory afterwards.
+    pub(crate) async fn delete_unconfirmed(&self, names: &[String]) -> Result<()> {
         let deleted = match self.local_path() {
             Some(path) => {
                 let names = names.to_vec();
@@ -296,14 +325,22 @@ impl Directory {
             None => self.delete_objects(names).await,
         };
         match deleted {
-            Err(Error::Storage { reason, .. }) => return Err(not_deleted(reason)),
-            deleted => deleted?,
+            Err(Error::Storage { reason, .. }) => Err(self.not_deleted(reason)),
+            deleted => deleted,
         }
-        let left = self.names().await?.files;
-        match names.iter().find(|name| left.contains(*name)) {
-            Some(name) => Err(not_deleted(format!("{} still exists", name.escape_debug()))),
+    }
+
+    /// `left` is a deleted file that a later listing has.
+    pub(crate) fn check_deleted(&self, left: Option<&str>) -> Result<()> {
+        match left {
+            Some(name) => Err(self.not_deleted(format!("{} still exists", name.escape_debug()))),
             None => Ok(()),
         }
+    }
+
+    fn not_deleted(&self, reason: String) -> Error {
+        let location = self.location.to_string();
+        Error::NotDeleted { location, reason }
     }
 
     async fn delete_objects(&self, names: &[String]) -> Result<()> {

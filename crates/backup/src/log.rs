@@ -17,6 +17,7 @@
 
 pub mod changes;
 pub mod clock;
+mod files;
 pub mod gaps;
 mod holes;
 pub mod intervals;
@@ -26,14 +27,13 @@ pub mod newest;
 pub mod verifier;
 mod verify;
 
-use std::collections::BTreeSet;
-
 use base::{ClockMap, Ts, WallTime};
 use futures::{StreamExt, TryStreamExt, stream};
 use proto::ferrite_backup::{self, Family, LogHeader, LogIdentity, LogSegment, LogTenants, Span};
 use storage::ApiVersion;
 
 pub use self::clock::time;
+pub use self::files::FileSet;
 pub use self::holes::Hole;
 use self::name::{SegmentKind, SegmentName};
 pub use self::verify::{LogSummary, verify, verify_after};
@@ -87,7 +87,7 @@ pub struct Track {
     pub directory: Directory,
     /// The segments whose change files all exist, in ascending order of their start.
     pub segments: Vec<SegmentName>,
-    pub files: BTreeSet<String>,
+    pub files: FileSet,
     /// If this is false, the track changed during every listing, and may be much longer than `segments`.
     pub is_end_known: bool,
 }
@@ -237,8 +237,7 @@ impl Track {
     async fn list(directory: Directory, span: Span) -> Result<Track> {
         let listed = listing::read(&directory).await?;
         let (files, is_end_known) = (listed.names, listed.is_end_known);
-        let is_whole = |name: &SegmentName| name.change_files().all(|file| files.contains(&file));
-        let mut segments = Vec::from_iter(files.iter().filter_map(|name| SegmentName::parse(name)).filter(is_whole));
+        let mut segments = Vec::from_iter(files.segments().filter(|name| files.missing_file(name).is_none()));
         segments.sort_by_key(|name| (name.from, name.to));
         Ok(Track {
             span,
@@ -253,7 +252,7 @@ impl Track {
         let is_own = |name: &SegmentName| ownership.has(Branch::of_segment(&name.id), name.to);
         self.segments.retain(is_own);
         if ownership.branch() != Branch::default() {
-            self.files.retain(|file| SegmentName::parse(file).as_ref().is_none_or(is_own));
+            self.files.retain_segments(is_own);
         }
     }
 
@@ -263,7 +262,7 @@ impl Track {
     }
 
     pub fn holes(&self) -> Vec<Hole> {
-        let last = self.files.iter().rev().find_map(|file| SegmentName::parse(file));
+        let last = self.files.segments().next_back();
         holes::find(&self.segments, last.map_or(Ts(0), |name| name.to), track_name(&self.span))
     }
 
@@ -296,7 +295,7 @@ impl Track {
 
     /// The files that hold only changes up to `ts`: first the segments, oldest first, and then their data. The last segment is
     /// never among them.
-    pub fn files_up_to(&self, ts: Ts) -> [Vec<String>; 2] {
+    pub fn files_up_to(&self, ts: Ts) -> [FileSet; 2] {
         // A backup finds the start of its replay in the segment that has confirmed `ts`, and that one may end there.
         let needed = self
             .segments
@@ -306,15 +305,13 @@ impl Track {
         let Some(floor) = needed.map(|name| name.from).min() else {
             return Default::default();
         };
-        let (mut segments, mut data) = (Vec::new(), Vec::new());
-        for file in &self.files {
-            match SegmentName::parse(file) {
-                Some(name) if name.from < floor => segments.push(file.clone()),
-                None if name::timestamp(file).is_some_and(|ts| ts < floor) => data.push(file.clone()),
-                _ => {}
-            }
-        }
-        [segments, data]
+        let segments = self.files.segments().filter(|name| name.from < floor);
+        let is_old_data =
+            |file: &String| name::timestamp(file).is_some_and(|ts| ts < floor) && SegmentName::parse(file).is_none();
+        [
+            segments.map(|name| name.to_string()).collect(),
+            self.files.names().filter(is_old_data).collect(),
+        ]
     }
 }
 

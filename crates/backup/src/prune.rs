@@ -21,7 +21,7 @@ use base::{ClockMap, Ts, WallTime};
 pub use self::delete::apply;
 use crate::catalog::Catalog;
 use crate::directory::Directory;
-use crate::log::Log;
+use crate::log::{FileSet, Log};
 use crate::retry::{Limit, Retry};
 use crate::stored::Entry;
 use crate::{Error, Location, ReadOptions, Report, Result};
@@ -95,7 +95,7 @@ pub struct LogDecision {
     pub is_link: bool,
     log: Log,
     /// For each track, the segments and then their data.
-    old_files: Vec<[Vec<String>; 2]>,
+    old_files: Vec<[FileSet; 2]>,
 }
 
 /// Decides about the backups at and directly below `location`, and about their log.
@@ -185,7 +185,7 @@ impl Decision {
 
 impl LogDecision {
     pub fn files(&self) -> usize {
-        self.old_files.iter().flatten().map(Vec::len).sum()
+        self.old_files.iter().flatten().flat_map(FileSet::names).count()
     }
 }
 

@@ -112,7 +112,7 @@ mod tests {
         };
         let [pruned, _] = track.files_up_to(before.start);
         track.segments.retain(|name| !pruned.contains(&name.to_string()));
-        assert_eq!((pruned.len(), reach(&track.segments, Ts(40))), (1, Some(before)));
+        assert_eq!((pruned.names().count(), reach(&track.segments, Ts(40))), (1, Some(before)));
     }
 
     #[test]

@@ -28,8 +28,8 @@ pub struct Listing {
 }
 
 /// A listing without sizes. A local one also has directories and dangling links.
-pub struct Names {
-    pub files: BTreeSet<String>,
+pub struct Names<C = BTreeSet<String>> {
+    pub files: C,
     pub consistency: Consistency,
 }
 
@@ -56,7 +56,7 @@ pub fn list(directory: &Path) -> io::Result<Listing> {
 }
 
 /// Examines no file, so a slow `stat` cannot lose one. Blocks.
-pub fn names(directory: &Path) -> io::Result<Names> {
+pub fn names<C: Default + Extend<String>>(directory: &Path) -> io::Result<Names<C>> {
     let before = change_time(directory)?;
     let files = read_names(directory)?;
     let consistency = if change_time(directory)? == before {
@@ -103,15 +103,15 @@ fn collect(entries: BTreeMap<String, Kind>) -> Listing {
     listing
 }
 
-fn read_names(directory: &Path) -> io::Result<BTreeSet<String>> {
+fn read_names<C: Default + Extend<String>>(directory: &Path) -> io::Result<C> {
     let entries = match fs::read_dir(directory) {
-        Err(error) if is_absent(&error) => return Ok(BTreeSet::new()),
+        Err(error) if is_absent(&error) => return Ok(C::default()),
         entries => entries?,
     };
-    let mut names = BTreeSet::new();
+    let mut names = C::default();
     for entry in entries {
         let name = entry?.file_name().into_string();
-        names.insert(name.map_err(|name| io::Error::other(format!("the name {name:?} is not UTF-8")))?);
+        names.extend([name.map_err(|name| io::Error::other(format!("the name {name:?} is not UTF-8")))?]);
     }
     Ok(names)
 }
@@ -190,6 +190,7 @@ mod tests {
             BTreeMap::from([("file".to_owned(), 3), ("link".to_owned(), 3)])
         );
         assert_eq!(listing.directories, ["self"]);
+        let names = names::<Vec<String>>;
         let all = names(temp.path()).unwrap();
         assert_eq!((all.files.len(), all.consistency), (5, Consistency::Snapshot));
         for other in ["absent", "file"] {

@@ -3,8 +3,7 @@
 //! A listing that overlaps a write may have a segment without its change files or its predecessor, which looks like a lost file.
 //! It may also lack both the last idle segment and the one that replaces it, so that the track seems to have ended long ago.
 
-use std::collections::BTreeSet;
-
+use super::FileSet;
 use super::name::{SegmentKind, SegmentName};
 use crate::Result;
 use crate::directory::{Consistency, Directory, Names};
@@ -14,7 +13,7 @@ const PASSES_MAX: usize = 6;
 
 /// The files of a track. A file that is absent between two of them does not exist.
 pub struct Files {
-    pub names: BTreeSet<String>,
+    pub names: FileSet,
     /// If this is false, the track is being written, and may be much longer than it seems.
     pub is_end_known: bool,
 }
@@ -30,7 +29,7 @@ struct Passes {
 pub async fn read(directory: &Directory) -> Result<Files> {
     let mut passes = Passes::default();
     loop {
-        if let Some(files) = passes.add(directory.names().await?) {
+        if let Some(files) = passes.add(directory.collect_names().await?) {
             return Ok(files);
         }
     }
@@ -38,17 +37,17 @@ pub async fn read(directory: &Directory) -> Result<Files> {
 
 impl Passes {
     /// Returns `None` if another listing is needed.
-    fn add(&mut self, listed: Names) -> Option<Files> {
+    fn add(&mut self, listed: Names<FileSet>) -> Option<Files> {
         let Names { mut files, consistency } = listed;
         self.count += 1;
         let (is_exact, passes_max) = match consistency {
             Consistency::Snapshot => (true, 1),
-            Consistency::Ordered => (has_all_change_files(&files), 2),
+            Consistency::Ordered => (files.segments().all(|name| files.missing_file(&name).is_none()), 2),
             Consistency::Torn => (false, PASSES_MAX),
         };
         if !is_exact {
             if self.count < passes_max {
-                self.last = segments(&files).chain(self.last.take()).max_by_key(|name| name.to);
+                self.last = files.segments().chain(self.last.take()).max_by_key(|name| name.to);
                 return None;
             }
             self.cut(&mut files);
@@ -60,21 +59,12 @@ impl Passes {
     }
 
     /// Ends `files` at the last segment of the earlier listings. All that precedes it existed before `files` was listed.
-    fn cut(&self, files: &mut BTreeSet<String>) {
-        let is_settled = |name: SegmentName| self.last.as_ref().is_some_and(|last| name.to <= last.to);
-        files.retain(|file| SegmentName::parse(file).is_none_or(is_settled));
+    fn cut(&self, files: &mut FileSet) {
+        files.retain_segments(|name| self.last.as_ref().is_some_and(|last| name.to <= last.to));
         // It may have been replaced since, but what its name states is still true.
         let idle = self.last.as_ref().filter(|last| last.kind == SegmentKind::Idle);
         files.extend(idle.map(ToString::to_string));
     }
-}
-
-fn segments(files: &BTreeSet<String>) -> impl Iterator<Item = SegmentName> {
-    files.iter().filter_map(|file| SegmentName::parse(file))
-}
-
-fn has_all_change_files(files: &BTreeSet<String>) -> bool {
-    segments(files).all(|name| name.change_files().all(|file| files.contains(&file)))
 }
 
 #[cfg(test)]
@@ -97,7 +87,7 @@ mod tests {
             result = passes.add(Names { files, consistency });
         }
         let Files { names, is_end_known } = result.unwrap();
-        (names.into_iter().collect(), is_end_known)
+        (names.names().collect(), is_end_known)
     }
 
     #[test]
@@ -123,7 +113,7 @@ mod tests {
             (Consistency::Ordered, &[LONGER_IDLE, SECOND]),
             (Consistency::Ordered, &[LONGER_IDLE, CHANGES, SECOND, THIRD]),
         ]);
-        assert_eq!(names, [LONGER_IDLE, CHANGES, SECOND]);
+        assert_eq!(names, [CHANGES, LONGER_IDLE, SECOND]);
         assert!(is_end_known);
     }
 }

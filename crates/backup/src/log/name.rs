@@ -96,6 +96,14 @@ pub fn change_file(from: Ts, id: &str, index: u32) -> String {
     format!("{}_{id}_{index}.changes", prefix(from))
 }
 
+/// The inverse of [`change_file`]. Returns `None` for any other file.
+pub fn parse_change_file(file: &str) -> Option<(Ts, &str, u32)> {
+    let (from, rest) = file.strip_suffix(".changes")?.split_once('_')?;
+    let (id, index) = rest.split_once('_')?;
+    let (from, index) = (Ts(from.parse().ok()?), index.parse().ok()?);
+    (change_file(from, id, index) == file).then_some((from, id, index))
+}
+
 /// The name of the file that states that a standby has written to the keys after the track had confirmed this time.
 pub fn standby_marker(confirmed: Ts) -> String {
     format!("{}_standby", prefix(confirmed))

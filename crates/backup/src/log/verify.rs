@@ -93,8 +93,8 @@ async fn verify_segment(track: &Track, name: &SegmentName, verifier: &impl Verif
 
 fn missing_files(track: &Track, ts: Ts, clock: &ClockMap) -> Vec<Error> {
     let mut paths = Vec::new();
-    for name in track.files.iter().filter_map(|file| SegmentName::parse(file)) {
-        let absent = name.change_files().find(|file| !track.files.contains(file));
+    for name in track.files.segments() {
+        let absent = track.files.missing_file(&name);
         // The follower may have written its changes again.
         let is_replaced = || {
             track

@@ -14,12 +14,13 @@ use proto::ferrite_backup::Manifest;
 use super::{Decision, LogDecision, Place, Plan, judge};
 use crate::catalog::{self, pruning_marker};
 use crate::directory::Directory;
+use crate::log::FileSet;
 use crate::ownership::Ownership;
 use crate::stored::Entry;
 use crate::summary::{MANIFEST, STARTED};
 use crate::{Error, Progress, ReadOptions, Report, Result, hold, sections};
 
-/// Each step reports progress, but also lists its directory.
+/// Each step reports progress.
 const FILES_PER_STEP: usize = 16 * 1024;
 
 /// Deletes the backups that `plan` does not keep, and then the log's old files. It is safe to interrupt and to repeat.
@@ -69,9 +70,8 @@ fn confirm(plan: &Plan, fresh: &Plan) -> Result<()> {
 fn needs_old_file(planned: &LogDecision, fresh: &LogDecision) -> bool {
     let mut tracks = fresh.log.tracks.iter().zip(&fresh.old_files).zip(&planned.old_files);
     tracks.any(|((track, still_old), old)| {
-        let still_old = BTreeSet::from_iter(still_old.iter().flatten());
-        let mut old = old.iter().flatten();
-        old.any(|file| track.files.contains(file) && !still_old.contains(file))
+        let mut old = old.iter().flat_map(FileSet::names);
+        old.any(|file| track.files.contains(&file) && !still_old.iter().any(|files| files.contains(&file)))
     })
 }
 
@@ -143,7 +143,7 @@ async fn delete_backup(entry: &Entry, id: &str, now: WallTime, report: Report<'_
         return Err(changed(directory, format!("{} is being restored", entry.location)));
     }
     files.retain(|name| name.starts_with(&prefix));
-    delete_files(directory, &Vec::from_iter(files), report).await?;
+    delete_files(directory, &FileSet::from_iter(files), report).await?;
     sections::delete(directory, &prefix, report).await?;
 
     let mut markers = Vec::new();
@@ -157,13 +157,20 @@ async fn delete_backup(entry: &Entry, id: &str, now: WallTime, report: Report<'_
     directory.delete(&markers).await
 }
 
-async fn delete_files(directory: &Directory, files: &[String], report: Report<'_>) -> Result<()> {
-    let mut progress = Progress::start("delete", files.len() as u64, report);
-    for step in files.chunks(FILES_PER_STEP) {
-        directory.delete(step).await?;
+/// Lists the directory only once, because that of a log can have millions of files.
+async fn delete_files(directory: &Directory, files: &FileSet, report: Report<'_>) -> Result<()> {
+    let mut progress = Progress::start("delete", files.names().count() as u64, report);
+    let mut names = files.names().peekable();
+    if names.peek().is_none() {
+        return Ok(());
+    }
+    while names.peek().is_some() {
+        let step = Vec::from_iter(names.by_ref().take(FILES_PER_STEP));
+        directory.delete_unconfirmed(&step).await?;
         progress.advance(step.len() as u64, 0, report);
     }
-    Ok(())
+    let left = directory.collect_names::<FileSet>().await?.files;
+    directory.check_deleted(files.names().find(|name| left.contains(name)).as_deref())
 }
 
 fn changed(directory: &Directory, reason: String) -> Error {
