@@ -258,14 +258,36 @@ impl Backup {
 
     /// Reads the sections, and returns each data file with its directory and its keys.
     pub fn files(&self) -> impl Stream<Item = Result<(Directory, Span, DataFile)>> + Unpin {
+        self.files_of(sections::numbers(&self.manifest).collect())
+    }
+
+    /// Like [`Backup::files`], for the sections with these numbers.
+    pub fn files_of(&self, numbers: Vec<usize>) -> impl Stream<Item = Result<(Directory, Span, DataFile)>> + Unpin {
         let files_of = |section: Section| {
             let files = Vec::from_iter(section.files().map(|(span, file)| (span, file.clone())));
             let directory = section.directory;
             stream::iter(files).map(move |(span, file)| Ok((directory.clone(), span, file)))
         };
-        sections::read_all(&self.directory, &self.manifest)
-            .map_ok(files_of)
-            .try_flatten()
+        let read = move |number| Section::read(&self.directory, &self.manifest, number);
+        Box::pin(stream::iter(numbers).then(read)).map_ok(files_of).try_flatten()
+    }
+
+    /// Chooses the sections that a repeated verification reads: those with a file that is newer than the manifest, and a share of
+    /// the others. Any `turns` consecutive values of `turn` cover them all.
+    pub async fn sections_to_reread(&self, turn: u64, turns: u64) -> Result<Vec<usize>> {
+        let numbers = sections::numbers(&self.manifest);
+        if turns <= 1 {
+            return Ok(numbers.collect());
+        }
+        let finished = self.directory.stamp(MANIFEST).await.map(|stamp| stamp.modified());
+        let mut chosen = Vec::new();
+        for number in numbers {
+            let directory = Section::empty(&self.directory, &self.manifest, number)?.directory;
+            if number as u64 % turns == turn % turns || Some(directory.list().await?.modified) > finished {
+                chosen.push(number);
+            }
+        }
+        Ok(chosen)
     }
 
     /// The families that have a data file.

@@ -7,6 +7,7 @@ use backup::catalog::{Cache, Catalog};
 use backup::directory::Directory;
 use backup::prune::{self, Verdict};
 use backup::sections::{self, Section};
+use backup::stored::Backup;
 use backup::summary::MANIFEST;
 use backup::{envelope, span};
 use base::WallTime;
@@ -197,6 +198,26 @@ async fn a_cache_reads_a_backup_again_only_after_a_change() {
     fs::remove_dir_all(backups.0.path().join("1")).unwrap();
     backups.add(1, false, 6, 2).await;
     assert_eq!(files(&cache).await, Some(6));
+}
+
+#[tokio::test]
+async fn each_section_is_reread_in_its_turn_and_a_modified_one_at_once() {
+    let backups = Generated::new();
+    backups.add(1, false, 10, 2).await;
+    let backup = Backup::read(backups.directory("1")).await.unwrap();
+    let chosen = async |turn, turns| backup.sections_to_reread(turn, turns).await.unwrap();
+    assert_eq!(chosen(2, 1).await, [0, 1, 2, 3, 4]);
+    for (turn, expected) in [(0, vec![0, 3]), (1, vec![1, 4]), (2, vec![2]), (3, vec![0, 3])] {
+        assert_eq!(chosen(turn, 3).await, expected);
+    }
+    let file = fs::File::create(backups.0.path().join("1/SECTIONS/1_4").join(DATA)).unwrap();
+    file.set_modified(file.metadata().unwrap().modified().unwrap() + Duration::from_secs(2))
+        .unwrap();
+    let files: Vec<_> = backup.files_of(chosen(2, 3).await).try_collect().await.unwrap();
+    assert_eq!(
+        Vec::from_iter(files.into_iter().map(|(_, span, _)| span.start)),
+        [4, 5, 8, 9].map(key)
+    );
 }
 
 /// Generates two chains, and returns how far each step has raised the peak of the resident memory, in MiB.

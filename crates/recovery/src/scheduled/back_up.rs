@@ -122,7 +122,11 @@ impl Archive<'_> {
         // A base may have been damaged since its own verification. This comes after the export, for which GC does not wait long.
         if options.base.is_some()
             && matches!(written, Ok(_) | Err(Error::Exists { .. }))
-            && let Err(error) = Box::pin(self.stores.verify_bases(&options.to, report)).await
+            && let Err(error) = Box::pin(
+                self.stores
+                    .verify_bases(&options.to, spec.chain_len_max().saturating_sub(1), report),
+            )
+            .await
         {
             if error.is_bad_backup() {
                 discard(&options.to, true).await;

@@ -5,7 +5,7 @@ use std::cell::Cell;
 use backup::directory::Directory;
 use backup::log::verifier::{Local, Verifier};
 use backup::stored::{Backup, verified_marker};
-use backup::{Error, Location, Progress, Report, Result};
+use backup::{Error, Location, Progress, Report, Result, sections};
 use base::ClusterLevel;
 use futures::{StreamExt, TryStreamExt};
 use proto::ferrite_backup::backup_store_client::BackupStoreClient;
@@ -14,6 +14,9 @@ use tokio::sync::Semaphore;
 use tonic::Code;
 
 use crate::Cluster;
+
+/// Each increment reads all of a base up to this size.
+const SHARE_BYTES: u64 = 16 << 30;
 
 pub struct Stores<'a> {
     cluster: &'a Cluster,
@@ -49,10 +52,13 @@ impl<'a> Stores<'a> {
         }
     }
 
-    /// Checks every pair of the backups that an increment depends on.
-    pub async fn verify_bases(&self, increment: &Location, report: Report<'_>) -> Result<()> {
-        for base in Backup::open_chain(increment).await?.into_iter().skip(1) {
-            self.verify_files(&base.directory, report).await?;
+    /// Reads the backups that an increment depends on. The `increments_max` increments of a chain divide a large one among them,
+    /// because each would otherwise cost as much as a full backup. The export has checked the size of every file.
+    pub async fn verify_bases(&self, increment: &Location, increments_max: u64, report: Report<'_>) -> Result<()> {
+        for (base, turn) in Backup::open_chain(increment).await?.into_iter().skip(1).zip(0..) {
+            let turns = base.totals().stored_bytes.div_ceil(SHARE_BYTES).min(increments_max);
+            let numbers = base.sections_to_reread(turn, turns).await?;
+            self.verify_sections(&base, numbers, report).await?;
         }
         Ok(())
     }
@@ -60,8 +66,14 @@ impl<'a> Stores<'a> {
     /// Returns the backup's ID.
     async fn verify_files(&self, directory: &Directory, report: Report<'_>) -> Result<String> {
         let backup = Backup::read(directory.clone()).await?;
-        let mut progress = Progress::start("verify", backup.summary().totals.bytes, report);
-        let checks = backup.files().map(async |found| {
+        self.verify_sections(&backup, sections::numbers(&backup.manifest).collect(), report)
+            .await?;
+        Ok(backup.manifest.id)
+    }
+
+    async fn verify_sections(&self, backup: &Backup, numbers: Vec<usize>, report: Report<'_>) -> Result<()> {
+        let mut progress = Progress::start("verify", backup.totals().bytes, report);
+        let checks = backup.files_of(numbers).map(async |found| {
             let (directory, span, file) = found?;
             let contents = Contents {
                 span: Some(span),
@@ -74,7 +86,7 @@ impl<'a> Stores<'a> {
         while let Some(bytes) = checks.try_next().await? {
             progress.advance(bytes, bytes, report);
         }
-        Ok(backup.manifest.id.clone())
+        Ok(())
     }
 }
 
