@@ -65,10 +65,11 @@ pub async fn extend(
     let mut segments = Vec::new();
     for (track, reach) in log.tracks.iter().zip(reaches) {
         let names = track.segments.iter().filter(|name| name.to > reach.start && name.from < ts);
-        let (mut read, mut files) = (Vec::new(), FileList::default());
+        let (mut read, mut files, mut latest) = (Vec::new(), FileList::default(), BTreeMap::new());
         for names in Vec::from_iter(names).chunks(SEGMENTS_AT_ONCE) {
             for mut segment in track.read_all(names.iter().copied()).await? {
                 files.append(&std::mem::take(&mut segment.changes));
+                keep_changed(&mut segment.keyspaces, &mut latest);
                 read.push(segment);
             }
         }
@@ -92,6 +93,13 @@ pub async fn extend(
         base_files: source.summary.totals.files,
     });
     Ok(())
+}
+
+/// A segment lists all keyspaces if one has changed. This drops those that equal their `latest` version.
+fn keep_changed(keyspaces: &mut Vec<KeyspaceMeta>, latest: &mut BTreeMap<u32, KeyspaceMeta>) {
+    keyspaces.retain(|keyspace| latest.get(&keyspace.id) != Some(keyspace));
+    keyspaces.shrink_to_fit();
+    latest.extend(keyspaces.iter().map(|keyspace| (keyspace.id, keyspace.clone())));
 }
 
 /// Returns the keyspaces at `ts`, from those of the base, of the replayed `segments`, and the latest `known` ones.
@@ -324,6 +332,21 @@ mod tests {
                 expected,
                 "{seconds}"
             );
+        }
+    }
+
+    #[test]
+    fn only_the_changes_of_keyspaces_stay_in_memory() {
+        let keyspace = |(id, state)| KeyspaceMeta {
+            id,
+            state,
+            ..KeyspaceMeta::default()
+        };
+        let mut latest = BTreeMap::new();
+        for (state, expected) in [(0, vec![1, 2]), (0, vec![]), (1, vec![2]), (0, vec![2])] {
+            let mut listed = Vec::from([(1, 0), (2, state)].map(keyspace));
+            keep_changed(&mut listed, &mut latest);
+            assert_eq!(Vec::from_iter(listed.iter().map(|kept| kept.id)), expected);
         }
     }
 
