@@ -65,7 +65,7 @@ impl Work {
         let policy = SavedPolicy::read(options, &source, &selected).await?;
         let coverage = Coverage::of(api, &selected);
         let rewrite = match &options.destination {
-            Some(destination) => Some(rewrite(cluster, destination, coverage.keyspace_id).await?),
+            Some(destination) => Some(rewrite(cluster, destination, coverage.keyspace_id, &source.metadata.keyspaces).await?),
             None => None,
         };
         let mapping = Mapping {
@@ -224,7 +224,13 @@ fn select_keyspaces(source: &mut Source, selected: &[Span], options: &RestoreOpt
     Ok(removed.iter().flat_map(|keyspace| span::of_keyspace(keyspace.id)).collect())
 }
 
-async fn rewrite(cluster: &Cluster, destination: &Destination, old_keyspace: Option<u32>) -> Result<Rewrite> {
+async fn rewrite(
+    cluster: &Cluster,
+    destination: &Destination,
+    old_keyspace: Option<u32>,
+    saved: &[KeyspaceMeta],
+) -> Result<Rewrite> {
+    let mut is_id_reused = false;
     let new_keyspace = match (&destination.keyspace, old_keyspace) {
         (_, None) if cluster.api == ApiVersion::V2 => {
             return Err(Error::Selection(
@@ -232,8 +238,10 @@ async fn rewrite(cluster: &Cluster, destination: &Destination, old_keyspace: Opt
             ));
         }
         (Some(_), None) => return Err(Error::Selection(format!("API {} has no keyspaces", cluster.api.name()))),
-        (Some(keyspace), Some(_)) => {
+        (Some(keyspace), Some(old)) => {
             let known = Metadata::of_cluster(cluster).await?.keyspaces;
+            // Every cluster assigns the same IDs, so the backup's one may belong to another keyspace here.
+            is_id_reused = known.iter().any(|own| own.id == old && own.name != keyspace_name(saved, old));
             let found = find_keyspace(keyspace, &known);
             let is_target = |known: &&KeyspaceMeta| found.as_ref().is_ok_and(|id| *id == known.id);
             // The stores would destroy the restored data.
@@ -264,7 +272,7 @@ async fn rewrite(cluster: &Cluster, destination: &Destination, old_keyspace: Opt
         old_prefix: join(old_keyspace, &destination.old_prefix),
         new_prefix: join(new_keyspace, &destination.new_prefix),
     };
-    if rewrite.old_prefix == rewrite.new_prefix {
+    if rewrite.old_prefix == rewrite.new_prefix && !is_id_reused {
         return Err(Error::Selection(
             "--into-keyspace and --into-prefix name the original place; omit them to restore there".into(),
         ));

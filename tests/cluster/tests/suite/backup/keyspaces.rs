@@ -61,6 +61,12 @@ async fn a_continuous_backup_outlives_a_keyspace_and_brings_it_back() {
     must_succeed(&cluster, &["keyspace", "disable", "gone"]);
     must_succeed(&cluster, &["keyspace", "delete", "gone", "--yes"]);
     must_fail(&cluster, &restore_into("gone"), 2, "was deleted");
+
+    // The first keyspace of another cluster has the same ID as `shop`.
+    let other = Cluster::one(&["--api-version", "v2"]);
+    let trial = create(&other, "trial").await;
+    must_succeed(&other, &restore_into("trial"));
+    trial.must_both_be(&[("key", "kept")]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
