@@ -57,6 +57,10 @@ const FINDS: &[(u64, &str)] = &[
         "schedule:backup@224,prune:on=1:pick=2:keys=a:prune@35,follow:on=2:dir=1:pick=5:keys=b,\
          restore-latest:on=2:pick=2:keys=a,restore-latest:pick=6:keys=b:kill@349",
     ),
+    (
+        200_843,
+        "follow:pick=3:keys=b:stall@231,clone:on=1:pick=3,fail-over:on=2:pick=1:keys=a,gc:pick=3",
+    ),
     (0, "flashback:abandon@90,schedule:pick=1"),
     (0, "switch-over:abandon@175,give-up"),
     (1, "switch-over:abandon@440,fail-over"),

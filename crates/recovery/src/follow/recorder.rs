@@ -400,7 +400,8 @@ impl<'a> Recorder<'a> {
             is_in_restore: !self.restores.is_empty(),
             too_old: position.too_old,
         });
-        self.session.add_gaps(&segment.gaps);
+        let standby_ends = Vec::from_iter(self.former_standbys.iter().map(|(_, until, _)| *until));
+        self.session.add_gaps(&segment.gaps, &standby_ends);
         self.session.publish();
         if segment.gaps.is_empty() {
             self.announced = None;

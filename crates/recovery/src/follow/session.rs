@@ -209,7 +209,7 @@ impl<'a> Session<'a> {
         let read = async { log.gaps(log.last_outside_gaps(confirmed, &log.header.spans).await?).await };
         match read.await {
             Err(error) if error.is_bad_backup() => {}
-            gaps => self.add_gaps(&gaps?),
+            gaps => self.add_gaps(&gaps?, &[]),
         }
         Ok(())
     }
@@ -242,9 +242,12 @@ impl<'a> Session<'a> {
             && (is_stuck || stop.is_reached(self.outcome.recoverable_ts.get()))
     }
 
-    pub fn add_gaps(&self, gaps: &[proto::ferrite_backup::Gap]) {
+    /// The gap of a standby counts only if it reaches one of `standby_ends`, because those keys are ordinary again.
+    pub fn add_gaps(&self, gaps: &[proto::ferrite_backup::Gap], standby_ends: &[Ts]) {
         let (mut all, mut gaps) = (self.gaps.take(), gaps.to_vec());
-        gaps.retain(|gap| !standby::is_partial_gap(gap, &self.destination.header.spans));
+        gaps.retain(|gap| {
+            standby_ends.contains(&Ts(gap.before_ts)) || !standby::is_partial_gap(gap, &self.destination.header.spans)
+        });
         all.extend(Interval::of_gaps(&gaps));
         self.gaps.replace(intervals::union(all));
     }
