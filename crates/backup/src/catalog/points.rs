@@ -105,6 +105,17 @@ pub fn choose_series<'a>(catalogs: &'a [Catalog], keyspaces: &[Vec<KeyspaceMeta>
                 location,
                 reason: error.to_string(),
             },
+            (None, _)
+                if catalogs
+                    .iter()
+                    .flat_map(|catalog| &catalog.backups)
+                    .any(|entry| entry.is_foreign) =>
+            {
+                Error::NoPoint {
+                    location,
+                    reason: "a claim has made its backups foreign, so name one of them in --from, without --to-time".to_owned(),
+                }
+            }
             (None, _) => Error::NoPoint {
                 location,
                 reason: "it has no log, and no finished backup in Ferrite's format".to_owned(),
