@@ -194,7 +194,11 @@ pub(crate) async fn describe(directories: Vec<Directory>, options: &ReadOptions,
         None => Entry::read(directory, options).await,
     });
     let mut entries: Vec<Entry> = read.buffered(FILES_AT_ONCE).flat_map(stream::iter).collect().await;
-    entries.sort_by_key(|entry| entry.summary.as_ref().map_or(Ts::MAX, |summary| summary.snapshot_ts));
+    // Backups of a standby can share a snapshot. The one that has finished later has newer raw keys.
+    entries.sort_by_key(|entry| {
+        let snapshot_ts = entry.summary.as_ref().map_or(Ts::MAX, |summary| summary.snapshot_ts);
+        (snapshot_ts, entry.header.as_ref().map(|header| header.finished_ts))
+    });
     check_chains(&mut entries, Backup::check_chain_cheaply).await;
     entries
 }

@@ -61,6 +61,11 @@ const FINDS: &[(u64, &str)] = &[
         200_843,
         "follow:pick=3:keys=b:stall@231,clone:on=1:pick=3,fail-over:on=2:pick=1:keys=a,gc:pick=3",
     ),
+    (
+        206_181,
+        "standby:abandon@222,fail-over:keys=b:lose@72,switch-over:on=2:pick=2:keys=b,\
+         fail-over:dir=1:pick=3:keys=b:abandon@51,backup:pick=7:keys=a:backup@83,prune:pick=2:keys=a:kill@36",
+    ),
     (0, "flashback:abandon@90,schedule:pick=1"),
     (0, "switch-over:abandon@175,give-up"),
     (1, "switch-over:abandon@440,fail-over"),

@@ -29,6 +29,8 @@ pub struct Backup {
     pub snapshot: Point,
     /// Its raw keys were read between the snapshot and this time.
     pub finished: WallTime,
+    /// Orders the backups of a standby that share a snapshot.
+    finished_ts: u64,
     /// It leaves out a keyspace that another job was changing.
     pub is_partial: bool,
     /// It was taken before a claim of its directory, which may have made it foreign.
@@ -129,7 +131,7 @@ impl World {
     pub(super) fn is_needed(&self, backup: &Backup) -> bool {
         let replaces = |newer: &Backup| {
             (newer.dir, newer.keys) == (backup.dir, backup.keys)
-                && newer.snapshot.ts > backup.snapshot.ts
+                && (newer.snapshot.ts, newer.finished_ts) > (backup.snapshot.ts, backup.finished_ts)
                 && self.inherits(newer.snapshot.cluster, backup.snapshot)
         };
         !self.directories[backup.dir].is_damaged
@@ -179,6 +181,7 @@ impl World {
                 dir,
                 snapshot,
                 finished: object.written,
+                finished_ts: manifest.finished_ts,
                 is_partial: !manifest.incomplete_keyspaces.is_empty(),
                 is_disowned: false,
                 keeps_history: false,
