@@ -417,6 +417,9 @@ impl<'a> Series<'a> {
                 (format!("is newer, but is limited to {}", summary.coverage), false)
             }
             (Some(_), Ok(_)) => match &entry.broken {
+                Some(error @ Error::Storage { .. }) => {
+                    (format!("is newer, but could not be checked in this attempt ({error})"), true)
+                }
                 Some(error) => (format!("is newer, but cannot be restored ({error})"), true),
                 None if index != self.index => (
                     "is a newer backup in another directory, which you can name in --from".to_owned(),

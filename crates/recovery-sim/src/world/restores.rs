@@ -68,7 +68,10 @@ impl Restore {
                     options.to_time = earlier;
                 }
                 // A log has no base yet. The time that the error names must still be the newest that was promised.
-                Err(Error::NotLatest { ts, .. }) if options.to_time == Some(Target::Latest) => {
+                // After a failure of the storage, the operator repeats the command instead.
+                Err(Error::NotLatest { ts, reason })
+                    if options.to_time == Some(Target::Latest) && !reason.contains("cannot access") =>
+                {
                     options.to_time = Some(Target::Ts(ts));
                     self.is_overridden.set(true);
                 }
