@@ -246,7 +246,12 @@ impl World {
                 )
             })
         };
+        // Until a claim decides between two copies, the exact snapshot of a backup from before the owner selects that backup.
+        let is_named = |cluster| {
+            restore.to_time == Some(Target::Ts(ts)) && restore.point == Some(Point { cluster, ts }) && restore.claims == 0
+        };
         Ok(match of_backup {
+            Some(origin) if is_named(origin.cluster) => vec![origin],
             Some(origin) => Vec::from_iter(Some(origin).filter(is_inherited)),
             None => heirs.iter().map(|heir| Origin::at(*heir, ts)).collect(),
         })
