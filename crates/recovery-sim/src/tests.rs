@@ -66,6 +66,7 @@ const FINDS: &[(u64, &str)] = &[
         "standby:abandon@222,fail-over:keys=b:lose@72,switch-over:on=2:pick=2:keys=b,\
          fail-over:dir=1:pick=3:keys=b:abandon@51,backup:pick=7:keys=a:backup@83,prune:pick=2:keys=a:kill@36",
     ),
+    (300_964, "schedule:pick=5,restore-latest:abandon@310,follow"),
     (0, "flashback:abandon@90,schedule:pick=1"),
     (0, "switch-over:abandon@175,give-up"),
     (1, "switch-over:abandon@440,fail-over"),

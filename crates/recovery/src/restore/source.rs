@@ -6,7 +6,7 @@ use backup::ownership::mark_of;
 use backup::stored::Backup;
 use backup::summary::Summary;
 use backup::tikv::TikvBackup;
-use backup::{Error, Location, ReadOptions, Result, Selection, catalog};
+use backup::{Error, Location, ReadOptions, Result, Selection, catalog, span};
 use proto::ferrite_backup::{DataFile, Family, Manifest, Mark, Rewrite, Span, StoredFile};
 use proto::ferrite_tenant::Policy;
 
@@ -101,7 +101,7 @@ impl Source {
         let is_unconfirmed = target == Target::Latest && !point.is_owned && point.replay.is_none();
         let mut source = Source {
             unconfirmed: mark_of(&header).copied().filter(|_| is_unconfirmed),
-            spans: point.keys,
+            spans: with_raw_families(&point.keys, &header.spans),
             outdated: point.outdated,
             warnings: point.warnings,
             ..Source::of_chain(chain)
@@ -181,6 +181,23 @@ impl Source {
             warnings: Vec::new(),
         }
     }
+}
+
+/// Returns the part of the `saved` spans that has the `keys`. A log follows only one of the raw column families of API V1, which
+/// must not limit the restore of a backup that needs no log.
+fn with_raw_families(keys: &[Span], saved: &[Span]) -> Vec<Span> {
+    let select = |saved: &Span| {
+        let mut followed = saved.clone();
+        if saved.family() != Family::Txn {
+            followed.set_family(Family::RawDefault);
+        }
+        let family = saved.family;
+        Some(Span {
+            family,
+            ..span::select(&followed, keys)?
+        })
+    };
+    saved.iter().filter_map(select).collect()
 }
 
 impl Part {
