@@ -124,9 +124,14 @@ impl World {
             self.turn.step.on = pair.target;
         }
         self.pair_mut().is_exclusive = false;
+        let level = self.shape.level;
         self.promote(is_forced).await?;
         if let Some(image) = image {
-            self.clusters[pair.source].servers = Servers::start(&self.network, pair.source, image).await?;
+            let servers = Servers::start(&self.network, pair.source, image).await?;
+            if self.shape.level > level {
+                servers.raise_level(self.shape.level).await?;
+            }
+            self.clusters[pair.source].servers = servers;
         }
         Ok(())
     }
