@@ -15,6 +15,7 @@ mod file_lock;
 pub mod ids;
 pub mod injected_bugs;
 mod key_range;
+pub mod lease;
 pub mod level;
 pub mod log;
 pub mod log_buffer;

@@ -22,6 +22,7 @@ mod keeper;
 use std::time::Duration;
 
 use base::apply::Condition;
+use base::lease::{self, VALUE_BYTES_MAX, encode_record};
 use base::{Ts, runtime};
 use bytes::Bytes;
 
@@ -29,11 +30,8 @@ use self::keeper::{Claim, Keeper};
 use super::{Check, TxnClient};
 use crate::{Error, Hint};
 
-const RECORD_PREFIX: &str = "lease:";
 const TTL_MIN: Duration = Duration::from_millis(100);
 const TTL_MAX: Duration = Duration::from_secs(24 * 3600);
-/// Each renewal and each guard carries the value.
-const VALUE_BYTES_MAX: usize = 4096;
 /// A waiter's interval doubles between these bounds. It pauses for half of that to all of it.
 const POLL_MS_MIN: usize = 10;
 const POLL_MS_MAX: usize = 400;
@@ -212,20 +210,12 @@ impl std::fmt::Debug for Lease {
 
 /// Returns true for a [`Lease::guard`], also if another process has made it from the record.
 pub(super) fn is_guard(check: &Check) -> bool {
-    matches!(&check.condition, Condition::Value(value) if value.starts_with(RECORD_PREFIX.as_bytes()))
-}
-
-fn encode_record(id: Ts, value: &[u8]) -> Bytes {
-    [format!("{RECORD_PREFIX}{}:", id.0).as_bytes(), value].concat().into()
+    matches!(&check.condition, Condition::Value(value) if lease::decode_record(value).is_some())
 }
 
 fn decode_record(record: &Bytes) -> Result<(Ts, Bytes), Error> {
-    let decode = || {
-        let mut parts = record.strip_prefix(RECORD_PREFIX.as_bytes())?.splitn(2, |byte| *byte == b':');
-        let id = std::str::from_utf8(parts.next()?).ok()?.parse().ok()?;
-        Some((Ts(id), record.slice_ref(parts.next()?)))
-    };
-    decode().ok_or_else(|| Error::Refused {
+    let decoded = lease::decode_record(record).map(|(id, value)| (id, record.slice_ref(value)));
+    decoded.ok_or_else(|| Error::Refused {
         message: "the key of the lock holds a value that is not a lease: give the lock a key of its own".into(),
     })
 }
@@ -244,20 +234,6 @@ fn taken(key: &Bytes, record: &Bytes) -> Error {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn records_keep_their_format_and_any_value() {
-        assert_eq!(encode_record(Ts(7), b"db-1:80"), "lease:7:db-1:80");
-        for value in [&b""[..], b":", b"\xff\0:a"] {
-            assert_eq!(
-                decode_record(&encode_record(Ts(7), value)).expect("valid"),
-                (Ts(7), value.into())
-            );
-        }
-        for other in ["", "ada", "lease:", "lease:7", "lease:x:a"] {
-            assert!(decode_record(&other.into()).is_err(), "{other}");
-        }
-    }
 
     #[test]
     fn options_have_limits() {
