@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::path::PathBuf;
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
@@ -174,14 +174,7 @@ fn finish(command: &mut Command) -> Result<String> {
             .spawn()
             .with_context(|| format!("start {}", command.get_program().display()))?,
     );
-    let deadline = MonoTime::now() + TIMEOUT;
-    let ended = loop {
-        match process.0.try_wait()? {
-            Some(status) => break Some(status),
-            None if MonoTime::now() >= deadline => break None,
-            None => std::thread::park_timeout(Duration::from_millis(5)),
-        }
-    };
+    let ended = process.wait(TIMEOUT)?;
     let text = || std::fs::read_to_string(&log).unwrap_or_default();
     match ended {
         Some(status) if status.success() => Ok(text()),
@@ -191,7 +184,20 @@ fn finish(command: &mut Command) -> Result<String> {
 }
 
 /// Killed when dropped.
-struct Process(Child);
+pub(crate) struct Process(pub Child);
+
+impl Process {
+    /// Returns `None` if the process still runs after `timeout`.
+    pub fn wait(&mut self, timeout: Duration) -> Result<Option<ExitStatus>> {
+        let deadline = MonoTime::now() + timeout;
+        loop {
+            match self.0.try_wait()? {
+                None if MonoTime::now() < deadline => std::thread::park_timeout(Duration::from_millis(5)),
+                status => return Ok(status),
+            }
+        }
+    }
+}
 
 impl Drop for Process {
     fn drop(&mut self) {
@@ -265,9 +271,8 @@ fn texts(pairs: Vec<client::Pair>) -> Pairs {
 }
 
 fn has_greeted(runtime: &Runtime, clients: &Clients, _output: &str) -> Result<()> {
-    let found = runtime.block_on(clients.raw.get("greeting"))?;
-    ensure!(found.as_deref() == Some(b"hello"), "the greeting is {found:?}");
-    Ok(())
+    let found = runtime.block_on(clients.txn_pairs("greeting"))?;
+    check_equal(&found, vec![("greeting".into(), "hello".into())])
 }
 
 fn has_loaded(runtime: &Runtime, clients: &Clients, _output: &str) -> Result<()> {

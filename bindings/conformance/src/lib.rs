@@ -8,6 +8,7 @@
 //! and the others continue. Every process is killed at the end.
 
 pub mod atomicity;
+pub mod booking;
 mod case;
 mod changes;
 mod cluster;

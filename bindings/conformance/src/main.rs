@@ -86,6 +86,18 @@ enum Verb {
         #[arg(long = "program", value_name = "LANGUAGE/EXAMPLE=COMMAND")]
         programs: Vec<conformance::examples::Program>,
     },
+    /// Run the booking services of examples/ as competing workers. Fails if they oversell, or if the data contradicts a reply.
+    Booking {
+        /// The server binary.
+        #[arg(long, env = "FERRITE_BIN")]
+        ferrite: PathBuf,
+        /// A language and its service's command.
+        #[arg(long = "runner", value_name = "LANGUAGE=COMMAND")]
+        runners: Vec<String>,
+        /// Like --runner, for a client of the HTTP API.
+        #[arg(long = "http-runner", value_name = "LANGUAGE=COMMAND")]
+        http_runners: Vec<String>,
+    },
     /// Act as the Rust load generator.
     Load(conformance::load::Args),
     /// Act as a client that locks keys and waits to be killed.
@@ -145,6 +157,12 @@ fn run(verb: Verb) -> anyhow::Result<bool> {
             duration: duration.0,
         }),
         Verb::RandomTransactions { endpoint } => conformance::atomicity::rust::run(&runtime, &endpoint).map(|()| true),
+        Verb::Booking {
+            ferrite,
+            runners,
+            http_runners,
+        } => conformance::booking::run(&runtime, &ferrite, &parse_runners(&runners)?, &parse_runners(&http_runners)?)
+            .map(|()| true),
         // These two commands build their own runtimes.
         Verb::Examples { ferrite, programs } => {
             drop(runtime);

@@ -1,6 +1,6 @@
 //! Builds and tests the Go client. It speaks HTTP, so unlike a [`Language`](super::Language) it has no library to package.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result};
@@ -43,6 +43,11 @@ pub(super) fn runner(profile: Profile) -> PathBuf {
 
 pub(super) fn build(profile: Profile) -> Result<()> {
     stage::must(go()?.args(["build", "-o"]).arg(runner(profile)).arg("./internal/runner"))
+}
+
+pub(super) fn build_booking(program: &Path) -> Result<()> {
+    let module = workspace::root().join("examples/go");
+    stage::must(go()?.current_dir(module).args(["build", "-o"]).arg(program))
 }
 
 pub(super) fn test(profile: Profile) -> Result<Outcome> {

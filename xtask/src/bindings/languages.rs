@@ -124,10 +124,10 @@ pub fn build(profile: Profile, languages: &[Language]) -> Result<()> {
     Ok(())
 }
 
-/// Builds the server, the conformance runner and every native library, plus the benchmark in release mode. The selection is
-/// always the same, because a different one would resolve features differently and recompile dependencies.
+/// Builds the server, the conformance runner, the booking service and every native library, plus the benchmark in release mode.
+/// The selection is always the same, because a different one would resolve features differently and recompile dependencies.
 pub fn native(profile: Profile) -> Result<()> {
-    let mut packages = vec!["ferrite-server", "ferrite-conformance"];
+    let mut packages = vec!["ferrite-server", "ferrite-conformance", "ferrite-booking"];
     packages.extend((profile == Profile::Release).then_some("ferrite-bench"));
     build_libraries(profile.into(), &packages, None)
 }
@@ -172,8 +172,8 @@ pub fn library(build: Build, name: &str) -> PathBuf {
 fn programs(profile: Profile, language: Language) -> Result<()> {
     let to = fresh(profile, language.name())?;
     let tests = workspace::root().join("bindings").join(language.name()).join("tests");
-    let idiom = (language == Language::Cpp).then_some("idiom");
-    for program in ["atomicity", "conformance", "load"].into_iter().chain(idiom) {
+    let only_cpp = ["idiom", "open"].into_iter().filter(|_| language == Language::Cpp);
+    for program in ["atomicity", "conformance", "load"].into_iter().chain(only_cpp) {
         let source = tests.join(program).with_extension(language.name());
         compile(profile, language, &source, &to.join(program))?;
     }
@@ -189,7 +189,15 @@ pub fn compile(profile: Profile, language: Language, source: &Path, program: &Pa
         _ => ("g++", "-std=c++20"),
     };
     let mut command = Command::new(compiler);
-    command.args([standard, "-O2", "-Wall", "-Wextra", "-Werror"]);
+    // Optimizing C++ takes longer than the tests run.
+    let is_optimized = profile == Profile::Release || language == Language::C;
+    command.args([
+        standard,
+        if is_optimized { "-O2" } else { "-O0" },
+        "-Wall",
+        "-Wextra",
+        "-Werror",
+    ]);
     // GCC 12 wrongly warns about the destructor of an empty `optional`.
     command.arg("-Wno-maybe-uninitialized");
     for include in ["c/include", "cpp/include"] {

@@ -1,5 +1,6 @@
 //! `bindings`: builds, tests and packages the clients of all languages.
 
+mod booking;
 mod database;
 mod examples;
 pub mod fixtures;
@@ -245,15 +246,23 @@ fn test_go(report: &mut Report, profile: Profile) -> bool {
     is_built
 }
 
-/// Runs the conformance suite, random transactions and each language's own tests.
+/// Runs the conformance suite, random transactions, the booking services and each language's own tests.
 fn test(report: &mut Report, profile: Profile, languages: &[Language], has_go: bool, case: Option<&str>) {
     report.stage("conformance of the clients", || conformance(profile, languages, has_go, case));
     report.stage("atomicity of the clients", || {
         atomicity(profile, languages, ATOMICITY_SEED, ATOMICITY_SECONDS)
     });
+    report.stage("competing booking services", || booking::run(profile, languages, has_go));
     // The C client's own test is in its crate.
     for language in languages.iter().filter(|language| **language != Language::C) {
-        report.stage(&format!("idiom of {}", language.name()), || idiom(profile, *language));
+        report.stage(&format!("idiom of {}", language.name()), || {
+            own_test(profile, *language, "idiom")
+        });
+        if matches!(language, Language::Java | Language::Node) {
+            report.stage(&format!("open of {}", language.name()), || {
+                own_test(profile, *language, "databases")
+            });
+        }
     }
     for language in languages.iter().filter(|language| fixtures::LANGUAGES.contains(language)) {
         let name = format!("fixture of {}", language.name());
@@ -290,8 +299,8 @@ fn leaks(profile: Profile, calls: u32) -> Result<Outcome> {
 }
 
 /// Tests language-specific behavior, such as Python's forks and Node's workers.
-fn idiom(profile: Profile, language: Language) -> Result<Outcome> {
-    let line = language.command(profile, "idiom");
+fn own_test(profile: Profile, language: Language, program: &str) -> Result<Outcome> {
+    let line = language.command(profile, program);
     let mut words = line.split(' ');
     let mut command = std::process::Command::new(words.next().context("a command has a program")?);
     let database = Database::start(profile)?;
@@ -371,10 +380,25 @@ pub fn runners(profile: Profile, languages: &[Language], program: &str) -> Vec<S
         .collect()
 }
 
+/// Returns the arguments that name the runners of `open`. That of C++ also covers the C functions below it.
+fn open_runners(profile: Profile, languages: &[Language]) -> Vec<String> {
+    let rust = workspace::binary(profile, "ferrite-conformance");
+    let mut arguments = vec![format!("--open-runner=rust-open={} open-runner", rust.display())];
+    for language in languages.iter().filter(|language| **language != Language::C) {
+        let program = language.command(profile, "open");
+        arguments.push(format!("--open-runner={}-open={program}", language.name()));
+        if *language == Language::Python {
+            arguments.push(format!("--blocking-runner=python-blocking={program} --blocking"));
+        }
+    }
+    arguments
+}
+
 fn conformance(profile: Profile, languages: &[Language], has_go: bool, case: Option<&str>) -> Result<Outcome> {
     let mut command = suite(profile, "run");
     command.args(runners(profile, languages, "conformance"));
     command.args(has_go.then(|| format!("--http-runner=go={}", go::runner(profile).display())));
+    command.args(open_runners(profile, languages));
     if let Some(case) = case {
         command.args(["--only", case]);
     }
