@@ -12,7 +12,7 @@ use prost_types::field_descriptor_proto::Label;
 /// Types whose fields are boxed to keep common messages cheap to move. Errors take over a thousand bytes inline, and execution
 /// details are usually absent. Every layer that awaits a request holds a copy of it, context included. Few Raft messages carry
 /// a branch, or merge, session or snapshot data.
-const BOXED: [&str; 10] = [
+const BOXED: [&str; 11] = [
     ".ferrite_raft.Branch",
     ".ferrite_raft.MergeMessage",
     ".ferrite_raft.SessionBeat",
@@ -21,6 +21,7 @@ const BOXED: [&str; 10] = [
     ".errorpb.Error",
     ".kvrpcpb.KeyError",
     ".kvrpcpb.LockInfo",
+    ".kvrpcpb.ReadSet",
     ".kvrpcpb.ExecDetails",
     ".kvrpcpb.ExecDetailsV2",
 ];

@@ -96,6 +96,7 @@ impl Handler for Encoded<ScanRequest> {
             end_key,
             sample_step,
             ferrite_need_commit_ts,
+            ..
         } = self.0;
         let mut options = wire::read_options(context.as_deref(), version);
         if ferrite_need_commit_ts {
