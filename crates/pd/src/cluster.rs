@@ -5,6 +5,7 @@ pub mod labels;
 pub(crate) mod leases;
 pub mod links;
 pub mod outbox;
+pub mod raw_boundary;
 pub mod regions;
 pub mod rules;
 mod space;

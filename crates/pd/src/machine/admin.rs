@@ -4,6 +4,7 @@ use bytes::Bytes;
 use proto::metapb::{Peer, Region};
 
 use super::*;
+use crate::cluster::raw_boundary;
 use crate::request::{Fault, HotReport, ManualRequest, RuleReport, RunningOperator};
 use crate::schedule::config::SCHEDULERS;
 use crate::schedule::fit::Fit;
@@ -119,6 +120,8 @@ impl<T> Machine<T> {
             "they are not adjacent"
         } else if !Arc::ptr_eq(self.rules.at(&from.start_key), self.rules.at(&into.start_key)) {
             "they have different placement rules"
+        } else if raw_boundary::is_between(from, into) && self.state.has_keyspaces() {
+            "API V2 needs a boundary after the raw keys"
         } else if self.manual.kind(target).is_some() {
             "the target has an operator"
         } else {

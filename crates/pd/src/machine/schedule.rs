@@ -8,6 +8,7 @@ use proto::ferrite_pd::schedule::Kind;
 use proto::metapb::StoreLabel;
 
 use super::*;
+use crate::cluster::raw_boundary;
 use crate::cluster::regions::invalid_reason;
 use crate::schedule::balance::{balance_leader, balance_region, reconnect_leader, shuffle_leader, shuffle_region};
 use crate::schedule::checker::{Verdict, check_limited};
@@ -282,6 +283,9 @@ impl<T> Machine<T> {
         if cuts.is_empty() {
             cuts = self.splits.within(now, &info.region);
         }
+        if cuts.is_empty() && raw_boundary::is_missing_in(&info.region) && self.state.has_keyspaces() {
+            cuts.push(raw_boundary::key());
+        }
         if !cuts.is_empty() {
             return Due::Operator(Operator::Split(cuts));
         }
@@ -356,11 +360,12 @@ impl<T> Machine<T> {
 
     fn merge(&mut self, now: MonoTime, info: &Arc<RegionInfo>, rules: &Arc<[crate::cluster::rules::Rule]>) -> Due {
         let (all, fleet, hot) = (&self.rules, &self.fleet, &self.hot);
-        let (labels, source) = (&self.labels, &info.region);
+        let (state, labels, source) = (&self.state, &self.labels, &info.region);
         // A hot region that is merged would be split or moved again.
         let fits = |info: &RegionInfo| {
             let same = Arc::ptr_eq(all.at(&info.region.start_key), rules);
             same && labels.allows_merging(source, &info.region)
+                && !(raw_boundary::is_between(source, &info.region) && state.has_keyspaces())
                 && !hot.is_busy(info.id())
                 && Fit::new(info, fleet, rules, None).is_exact()
         };

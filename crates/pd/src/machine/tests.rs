@@ -22,6 +22,7 @@ mod links;
 mod marks;
 mod overload;
 mod placement;
+mod raw_boundary;
 mod repair;
 mod routes;
 mod settings;

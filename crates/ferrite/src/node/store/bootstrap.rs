@@ -6,6 +6,7 @@
 use std::time::Duration;
 
 use anyhow::Context;
+use base::level::ClusterLevel;
 use base::{MonoTime, RegionId, StoreId, codec};
 use bytes::Bytes;
 use engine::{Batch, Cf, Engine, keys};
@@ -148,13 +149,19 @@ fn erase_region(engine: &dyn Engine, log: &dyn RaftLog, region: RegionId) -> any
 }
 
 /// Builds the regions of a new cluster on `store`. They cover all keys, split at `pd.split-keys` and `pd.split-txn-keys` of
-/// both this process and PD's leader.
+/// both this process and PD's leader, and after the raw keys of API V2.
 async fn first_regions(config: &Config, link: &dyn PdLink, store: StoreId) -> anyhow::Result<Vec<Region>> {
     let of_pd = link.split_keys(deadline()).await.context("get the split keys")?;
     let raw = config.pd.split_keys.iter().chain(&of_pd.raw);
     let raw = raw.map(|key| raw_boundary(key, config.server.api_version));
     let txn = config.pd.split_txn_keys.iter().chain(&of_pd.txn).map(|key| encoded(key));
     let mut boundaries: Vec<Bytes> = raw.chain(txn).collect();
+    let after_raw_keys = pd::cluster::raw_boundary::key();
+    if config.server.api_version == ApiVersion::V2 && boundaries.iter().all(|key| *key < after_raw_keys) {
+        // TiKV's PD, which has the lowest level, accepts only one first region and adds this boundary itself.
+        let level = link.cluster_level(deadline()).await.context("get the cluster level")?;
+        boundaries.extend((level > ClusterLevel::V0_3).then_some(after_raw_keys));
+    }
     boundaries.sort();
     boundaries.dedup();
     let starts: Vec<Bytes> = std::iter::once(Bytes::new()).chain(boundaries.iter().cloned()).collect();

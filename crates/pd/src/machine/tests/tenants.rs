@@ -16,7 +16,7 @@ use crate::request::TenantRequest;
 
 const SHOP: u32 = 1024;
 
-fn current_store(id: u64, api: &str) -> Store {
+pub(super) fn current_store(id: u64, api: &str) -> Store {
     let api = StoreLabel {
         key: proto::API_LABEL.to_owned(),
         value: api.to_owned(),
