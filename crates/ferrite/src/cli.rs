@@ -28,10 +28,10 @@ const VERSION: &str = concat!(env!("CARGO_PKG_VERSION"), " (", env!("FERRITE_COM
 
 const EXAMPLES: &str = "\
 Examples:
-  ferrite server                      a single-node database in ./ferrite-data
-  ferrite playground --stores 3       three replicated stores in one process, on temporary data
-  ferrite ctl put greeting hello      write a key
-  ferrite ctl get greeting            read it
+  ferrite server                          a single-node database in ./ferrite-data
+  ferrite playground --stores 3           three replicated stores in one process, on temporary data
+  ferrite ctl put --txn greeting hello    write a key
+  ferrite ctl get --txn greeting          read it
 
 Exit codes: 0 done, 1 no (not found, not valid), 2 error.";
 

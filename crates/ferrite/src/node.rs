@@ -15,8 +15,10 @@ mod pd;
 mod peer_trust;
 mod reload;
 mod store;
+pub(crate) mod summary;
 
 use std::future::Future;
+use std::io::{IsTerminal, Write};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -38,6 +40,7 @@ pub(crate) use self::own_files::start_errors;
 pub use self::pd::{PdNode, PdPorts, PreparedPd};
 pub use self::reload::LoadConfig;
 pub use self::store::{PdLocation, PreparedStore, StoreNode};
+use self::summary::Summary;
 use crate::config::{Config, Role, listen_addr, strip_scheme};
 use crate::failure::Failure;
 use crate::log_file::{self, AuditFile, LogFile};
@@ -150,6 +153,15 @@ async fn serve(config: &Config, load: LoadConfig, log_file: LogFile) -> anyhow::
         if let Err(error) = sd_notify::notify(&[sd_notify::NotifyState::Ready]) {
             warn!(%error, "failed to notify systemd");
         }
+        info!("ready");
+        if std::io::stdout().is_terminal() {
+            let text = node.summary(config, status_port.as_ref()).render();
+            // A paused terminal blocks the write, which must not delay a stop.
+            tokio::task::spawn_blocking(move || {
+                base::log::flush();
+                let _may_have_closed = std::io::stdout().write_all(text.as_bytes());
+            });
+        }
         stop_signal.wait().await;
         status.stopping().await;
         node.stop(drain).await?;
@@ -222,6 +234,23 @@ impl Node {
         });
         let entry = entry.transpose()?;
         Ok(Node { entry, pd, store })
+    }
+
+    fn summary(&self, config: &Config, status_port: Option<&Listener>) -> Summary {
+        let data_dir = &config.server.data_dir;
+        Summary {
+            pd: self
+                .pd
+                .as_ref()
+                .map_or_else(|| config.pd.join.join(","), |pd| pd.address.clone()),
+            store: self.store.as_ref().map(|store| store.address.clone()),
+            entry: self.entry.as_ref().map(EntryPort::address),
+            status: status_port.map(|port| port.address),
+            data_dir: std::path::absolute(data_dir).unwrap_or_else(|_| data_dir.clone()),
+            api: config.server.api_version,
+            has_tls: !config.security.ca_path.as_os_str().is_empty(),
+            program: summary::program(),
+        }
     }
 
     /// Stops the store and then PD, because the store sends its last heartbeat to PD. Each transfers its leadership first.

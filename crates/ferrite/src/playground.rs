@@ -21,7 +21,9 @@ use crate::cli::LogArgs;
 use crate::config::{ApiVersion, Config, SecurityConfig, listen_addr};
 use crate::encryption::Encryption;
 use crate::failure::Failure;
-use crate::node::{self, EntryPort, PD, PdLocation, PdNode, PdPorts, PreparedPd, PreparedStore, STORE, StopSignal, StoreNode};
+use crate::node::{
+    self, EntryPort, PD, PdLocation, PdNode, PdPorts, PreparedPd, PreparedStore, STORE, StopSignal, StoreNode, summary,
+};
 use crate::status::Status;
 
 const EXAMPLES: &str = "\
@@ -354,11 +356,7 @@ fn describe(endpoints: &Endpoints, api: ApiVersion) -> String {
             key.display()
         )
     });
-    let pd_flag = if pd == "127.0.0.1:2379" {
-        String::new()
-    } else {
-        format!("--pd-addr {pd} ")
-    };
+    let examples = summary::ctl_examples(&summary::ctl_command(&summary::program(), pd, &tls_flags), api);
     let retention = if *temporary { "on temporary data" } else { "kept" };
     format!(
         "A cluster of {} store(s) is running in this process.
@@ -366,13 +364,11 @@ fn describe(endpoints: &Endpoints, api: ApiVersion) -> String {
   PD endpoints   {}
   stores         {}
   entry port     {entry}
-  status page    {status}
+  dashboard      {status}
   data           {} ({retention})
 
 Try in another terminal:
-  ferrite ctl {pd_flag}{tls_flags}put greeting hello
-  ferrite ctl {pd_flag}{tls_flags}get greeting
-{}
+{examples}{}
 Press Ctrl-C to stop.
 ",
         stores.len(),
@@ -396,7 +392,7 @@ fn http_example(Endpoints { entry, tls, .. }: &Endpoints, api: ApiVersion) -> St
     });
     format!(
         r#"
-Or use transactional keys over HTTP:
+Or over HTTP:
   curl {flags}'{scheme}://{entry}/kv/v1/put{query}' --json '{{"key": "user/1", "value": "ada"}}'
   curl {flags}'{scheme}://{entry}/kv/v1/get{query}' --json '{{"key": "user/1"}}'
 "#

@@ -1,6 +1,7 @@
 //! Describes request and response bodies without the keys and values in them.
 
 use prost::Message;
+use proto::pdpb::{PutStoreRequest, PutStoreResponse};
 use serde_json::Value;
 
 /// The length of the prefix of a gRPC message: a compression flag and a length.
@@ -13,9 +14,35 @@ pub(crate) type Describe = fn(&[u8]) -> Option<String>;
 
 /// Describes a gRPC body of one uncompressed message. Every `bytes` field is hidden, and strings are kept.
 pub(crate) fn message<M: Message + Default + std::fmt::Debug>(body: &[u8]) -> Option<String> {
+    Some(hide_bytes(&format!("{:?}", decode::<M>(body)?)))
+}
+
+/// Describes a store's registration in a few words, because every start logs one.
+pub(crate) fn registration(body: &[u8]) -> Option<String> {
+    let store = decode::<PutStoreRequest>(body)?.store?;
+    let labels = Vec::from_iter(store.labels.iter().map(|label| format!("{}={}", label.key, label.value)));
+    let mut text = format!("store {} at {}", store.id, store.address);
+    for (name, address) in [("peers", &store.peer_address), ("status", &store.status_address)] {
+        if !address.is_empty() && *address != store.address {
+            text += &format!(", {name} at {address}");
+        }
+    }
+    text += &format!(", labels {}", labels.join(","));
+    // The quotes and escapes keep a label from forging a field or a line.
+    Some(format!("{text:?}"))
+}
+
+/// Describes the response to a registration or a bootstrap. Both have the same fields.
+pub(crate) fn admission(body: &[u8]) -> Option<String> {
+    Some(match decode::<PutStoreResponse>(body)?.header?.error {
+        Some(error) => format!("{}: {}", error.r#type().as_str_name(), error.message),
+        None => "accepted".to_owned(),
+    })
+}
+
+fn decode<M: Message + Default>(body: &[u8]) -> Option<M> {
     let (prefix, encoded) = body.split_at_checked(GRPC_PREFIX)?;
-    let message = M::decode(encoded).ok().filter(|_| prefix[0] == 0)?;
-    Some(hide_bytes(&format!("{message:?}")))
+    M::decode(encoded).ok().filter(|_| prefix[0] == 0)
 }
 
 /// Describes a JSON body.

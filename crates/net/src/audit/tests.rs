@@ -46,6 +46,17 @@ fn keys_and_values_are_hidden() {
 }
 
 #[test]
+fn a_registration_is_one_short_line() {
+    let mut request = proto::pdpb::PutStoreRequest::default();
+    let store = request.store.insert(Default::default());
+    (store.id, store.address, store.status_address) = (4, "db:1".into(), "db:2".into());
+    let (key, value) = ("zone".into(), "a\nb".into());
+    store.labels.push(proto::metapb::StoreLabel { key, value });
+    let text = redact::registration(&[vec![0; 5], request.encode_to_vec()].concat()).unwrap();
+    assert_eq!(text, r#""store 4 at db:1, status at db:2, labels zone=a\nb""#);
+}
+
+#[test]
 fn large_or_malformed_bodies_are_described_by_size() {
     let mut body = Captured::default();
     body.append(b"secret");

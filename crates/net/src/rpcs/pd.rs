@@ -8,7 +8,7 @@ use super::Audit::{Rare, Routine, Unlogged};
 use super::{Service, rpc};
 use crate::access::Role::{Admin, Client, Peer};
 use crate::access::TenantRule::{Allowed, Denied, Keys, Unserved, Watch};
-use crate::audit::redact::{message, opaque};
+use crate::audit::redact::{admission, message, opaque, registration};
 
 /// Columns: method, role, rule for tenants, audit.
 #[rustfmt::skip]
@@ -88,10 +88,8 @@ pub(super) const SERVICES: &[Service] = &[
         )),
         // Stores need IDs, and so do unsafe recovery and import tools. An ID grants nothing.
         rpc("AllocID",                  Client, Denied,   Unlogged),
-        rpc("Bootstrap",                Peer,   Denied,   Rare(opaque, message::<pdpb::BootstrapResponse>)),
-        rpc("PutStore",                 Peer,   Denied,   Rare(
-            message::<pdpb::PutStoreRequest>, message::<pdpb::PutStoreResponse>,
-        )),
+        rpc("Bootstrap",                Peer,   Denied,   Rare(opaque, admission)),
+        rpc("PutStore",                 Peer,   Denied,   Rare(registration, admission)),
         rpc("StoreHeartbeat",           Peer,   Denied,   Unlogged),
         rpc("RegionHeartbeat",          Peer,   Denied,   Unlogged).endless(),
         rpc("AskSplit",                 Peer,   Denied,   Unlogged),
