@@ -69,6 +69,7 @@ use text::Form;
 
 pub use backup::redact_urls;
 pub use help::with_grouped_help;
+pub use lease::supervisor::{SuperviseArgs, supervise};
 pub use offline::{LoadSettings, Settings};
 pub use retire::{remove_host, revoke_host};
 

@@ -74,6 +74,8 @@ enum Command {
     Ctl(ctl::Args),
     Agent(crate::agent::AgentArgs),
     Bundle(BundleArgs),
+    #[command(hide = true)]
+    Supervise(ctl::SuperviseArgs),
     #[command(version = VERSION)]
     TikvServer(Box<TikvArgs>),
     #[command(version = VERSION)]
@@ -308,6 +310,7 @@ fn run(command: Command) -> anyhow::Result<ExitCode> {
         // The future is boxed because tokio polls it in several places, and each would get its own compiled copy of `ctl`.
         Command::Ctl(args) => ctl_runtime()?.block_on(ctl::run(args, offline_settings).boxed_local()),
         Command::Agent(args) => ctl_runtime()?.block_on(crate::agent::run(args).boxed_local()),
+        Command::Supervise(args) => ctl_runtime()?.block_on(ctl::supervise(args).boxed_local()),
         Command::Bundle(args) => bundle::run(&args, &Ctl).map(|()| ExitCode::SUCCESS),
         Command::Completions { shell } => {
             let mut script = Vec::new();
