@@ -12,8 +12,9 @@ use client::{KeyRange, RawClient, ScanOptions};
 use futures::{Stream, TryStreamExt};
 
 use super::output::{Field, Output};
-use super::range::{RangeArgs, RequiredRangeArgs};
+use super::range::{RangeArgs, RangeFlags, RequiredRangeArgs};
 use super::text::Form;
+use super::{Args, other_kind};
 
 /// More than this is never read from a file. The store's limit on the size of a write also applies.
 const VALUE_BYTES_MAX: ByteSize = ByteSize::mib(64);
@@ -51,15 +52,33 @@ pub struct PutArgs {
     /// Write a transactional key [default: a raw key].
     #[arg(long)]
     pub txn: bool,
+    /// Write a raw key only if it has this value; exit code 1 if not, with the current value. For transactional keys, use `apply`.
+    #[arg(long, value_name = "VALUE", conflicts_with_all = ["txn", "ttl", "ttl_ms", "keep_ttl"])]
+    expect: Option<String>,
+    /// Like --expect, but the key must not exist.
+    #[arg(long, conflicts_with_all = ["expect", "txn", "ttl", "ttl_ms", "keep_ttl"])]
+    expect_absent: bool,
 }
 
-/// Delete a key if it exists.
+/// Delete a key, or all keys in a range.
 #[derive(Debug, clap::Args)]
+#[command(mut_arg("start", |arg| arg.requires("end").help("First key; '' for unbounded")))]
+#[command(mut_arg("end", |arg| arg.requires("start").help("Exclusive end key; '' for unbounded")))]
 pub struct DelArgs {
-    pub key: String,
-    /// Delete a transactional key [default: a raw key].
+    #[arg(required_unless_present_any = ["start", "end", "prefix"], conflicts_with_all = ["start", "end", "prefix"])]
+    key: Option<String>,
+    #[command(flatten)]
+    range: RangeFlags,
+    /// Delete transactional keys [default: raw keys]. A range is deleted in one transaction, which a flashback can undo. It holds
+    /// all the keys in memory, and must commit within --timeout.
     #[arg(long)]
     pub txn: bool,
+    /// Delete a raw key only if it has this value; exit code 1 if not, with the current value.
+    #[arg(long, value_name = "VALUE", conflicts_with_all = ["txn", "start", "end", "prefix"])]
+    expect: Option<String>,
+    /// Confirm the deletion of a range.
+    #[arg(long)]
+    yes: bool,
 }
 
 /// Delete all keys in a range.
@@ -134,6 +153,23 @@ impl PutArgs {
     }
 }
 
+impl DelArgs {
+    pub fn is_range(&self) -> bool {
+        self.key.is_none()
+    }
+
+    pub fn key(&self, form: Form) -> anyhow::Result<Bytes> {
+        form.parse_key(self.key.as_deref().expect("a range runs as `DelRangeArgs`"))
+    }
+}
+
+impl From<DelArgs> for DelRangeArgs {
+    fn from(DelArgs { range, txn, yes, .. }: DelArgs) -> DelRangeArgs {
+        let keys = range.into();
+        DelRangeArgs { keys, txn, yes }
+    }
+}
+
 impl DelRangeArgs {
     pub fn range(&self, form: Form) -> anyhow::Result<KeyRange> {
         self.keys.range(form)
@@ -161,11 +197,12 @@ impl ScanArgs {
         row
     }
 
+    /// Returns the number of rows.
     pub async fn print(
         &self,
         out: &mut Output<impl Write>,
         mut rows: impl Stream<Item = Result<Vec<Field>, client::Error>> + Unpin,
-    ) -> anyhow::Result<bool> {
+    ) -> anyhow::Result<usize> {
         let mut count = 0;
         while let Some(row) = rows.try_next().await? {
             out.row(row)?;
@@ -174,22 +211,27 @@ impl ScanArgs {
         if count == self.options().limit {
             eprintln!("stopped after {count} pairs; --limit 0 prints all");
         }
-        Ok(true)
+        Ok(count)
     }
 }
 
-pub async fn get(client: &RawClient, out: &mut Output<impl Write>, args: &GetArgs) -> anyhow::Result<bool> {
+pub async fn get(ctl: &Args, client: &RawClient, out: &mut Output<impl Write>, args: &GetArgs) -> anyhow::Result<bool> {
     let key = out.form.parse_key(&args.key)?;
-    let Some(value) = client.get(key).await? else {
+    let Some(value) = client.get(key.clone()).await? else {
         eprintln!("not found");
+        other_kind::suggest_txn(ctl, KeyRange::key(key)).await;
         return Ok(false);
     };
     out.row(vec![("value", out.form.value(&value))])?;
     Ok(true)
 }
 
-pub async fn put(client: &RawClient, out: &Output<impl Write>, args: &PutArgs) -> anyhow::Result<bool> {
+pub async fn put(client: &RawClient, out: &mut Output<impl Write>, args: &PutArgs) -> anyhow::Result<bool> {
     let (key, value) = (out.form.parse_key(&args.key)?, args.value(out.form)?);
+    let expected = optional(out.form, &args.expect)?;
+    if expected.is_some() || args.expect_absent {
+        return swap(client, out, key, expected, Some(value)).await;
+    }
     match args.ttl()? {
         None => client.put(key, value).await?,
         Some(ttl) => client.put_with_ttl(key, value, ttl).await?,
@@ -197,8 +239,13 @@ pub async fn put(client: &RawClient, out: &Output<impl Write>, args: &PutArgs) -
     Ok(true)
 }
 
-pub async fn del(client: &RawClient, out: &Output<impl Write>, args: &DelArgs) -> anyhow::Result<bool> {
-    client.delete(out.form.parse_key(&args.key)?).await?;
+pub async fn del(ctl: &Args, client: &RawClient, out: &mut Output<impl Write>, args: &DelArgs) -> anyhow::Result<bool> {
+    let (key, expected) = (args.key(out.form)?, optional(out.form, &args.expect)?);
+    other_kind::suggest_txn_if_empty(ctl, client, KeyRange::key(key.clone())).await;
+    if expected.is_some() {
+        return swap(client, out, key, expected, None).await;
+    }
+    client.delete(key).await?;
     Ok(true)
 }
 
@@ -222,19 +269,31 @@ fn read_value(path: &Path) -> anyhow::Result<Bytes> {
     Ok(value.into())
 }
 
-pub async fn del_range(client: &RawClient, out: &Output<impl Write>, args: &DelRangeArgs) -> anyhow::Result<bool> {
+pub async fn del_range(ctl: &Args, client: &RawClient, out: &Output<impl Write>, args: &DelRangeArgs) -> anyhow::Result<bool> {
     let range = args.range(out.form)?;
     ensure!(
         args.yes,
         "this permanently deletes every raw key in the range: pass --yes to confirm"
     );
+    other_kind::suggest_txn_if_empty(ctl, client, range.clone()).await;
     client.delete_range(range).await?;
     Ok(true)
 }
 
 pub async fn cas(client: &RawClient, out: &mut Output<impl Write>, args: &CasArgs) -> anyhow::Result<bool> {
     let (expected, new) = (optional(out.form, &args.expect)?, optional(out.form, &args.value)?);
-    let swap = client.compare_and_swap(out.form.parse_key(&args.key)?, expected, new).await?;
+    let key = out.form.parse_key(&args.key)?;
+    swap(client, out, key, expected, new).await
+}
+
+async fn swap(
+    client: &RawClient,
+    out: &mut Output<impl Write>,
+    key: Bytes,
+    expected: Option<Bytes>,
+    new: Option<Bytes>,
+) -> anyhow::Result<bool> {
+    let swap = client.compare_and_swap(key, expected, new).await?;
     match swap.previous {
         _ if swap.done => {}
         None => eprintln!("not changed: the key does not exist"),
@@ -250,9 +309,13 @@ fn optional(form: Form, text: &Option<String>) -> anyhow::Result<Option<Bytes>> 
     text.as_deref().map(|text| form.parse(text)).transpose()
 }
 
-pub async fn scan(client: &RawClient, out: &mut Output<impl Write>, args: &ScanArgs) -> anyhow::Result<bool> {
+pub async fn scan(ctl: &Args, client: &RawClient, out: &mut Output<impl Write>, args: &ScanArgs) -> anyhow::Result<bool> {
     let form = out.form;
-    let pairs = client.scan(args.range(form)?, args.options());
-    args.print(out, pairs.map_ok(|(key, value)| args.row(form, &key, &value)))
-        .await
+    let range = args.range(form)?;
+    let pairs = client.scan(range.clone(), args.options());
+    let rows = pairs.map_ok(|(key, value)| args.row(form, &key, &value));
+    if args.print(out, rows).await? == 0 {
+        other_kind::suggest_txn(ctl, range).await;
+    }
+    Ok(true)
 }

@@ -10,17 +10,15 @@ const WIDTH_MAX: usize = 110;
 /// The generator of docs/reference/cli.md finds the commands under the headings that end in "commands".
 #[rustfmt::skip]
 const GROUPS: &[(&str, &[&str])] = &[
-    ("Key commands", &["get", "put", "del", "scan", "del-range", "cas", "apply", "txn", "outcome", "lock", "watch", "feed"]),
-    ("Import and migration commands", &["import", "export", "migrate", "standby"]),
-    ("Backup commands", &["backup", "restore", "flashback", "job"]),
-    ("Cluster commands", &["status", "store", "member", "safe-to-stop", "upgrade", "gc", "compact"]),
-    ("Placement commands", &["region", "rule", "scheduler", "operator", "hot"]),
-    ("Tenant and security commands", &["tenant", "keyspace", "grant", "revoke", "grants", "certificates", "encryption"]),
-    ("Diagnosis and repair commands", &["support-bundle", "locks", "mvcc", "tso", "unsafe-recover", "offline"]),
+    ("Key commands", &["get", "put", "del", "scan", "apply", "txn", "outcome", "lock", "watch", "feed", "data"]),
+    ("Cluster commands", &["status", "store", "member", "region", "placement", "safe-to-stop", "upgrade", "gc"]),
+    ("Backup commands", &["backup", "restore", "flashback", "standby", "job"]),
+    ("Tenant and security commands", &["tenant", "keyspace", "grants", "security"]),
+    ("Diagnosis and repair commands", &["debug", "unsafe-recover", "offline"]),
 ];
 
-/// Groups the help of the command that [`crate::Args`] defines. Do not generate completions from the result, because they can
-/// omit hidden commands.
+/// Groups the help of the command that [`crate::Args`] defines. Do not generate completions from the result, in which every
+/// command is hidden.
 pub fn with_grouped_help(ctl: Command) -> Command {
     let groups = String::from_iter(GROUPS.iter().map(|(heading, names)| render_group(&ctl, heading, names)));
     let template = [

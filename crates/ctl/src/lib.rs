@@ -17,6 +17,7 @@ mod entry;
 mod feed;
 mod flashback;
 mod gc;
+mod groups;
 mod help;
 mod inspect;
 mod jobs;
@@ -27,6 +28,7 @@ mod locks;
 mod member;
 mod new_tenant;
 mod offline;
+mod other_kind;
 mod output;
 mod point_in_time;
 mod profile;
@@ -74,18 +76,17 @@ pub use offline::{LoadSettings, Settings};
 pub use retire::{remove_host, revoke_host};
 
 const EXAMPLES: &str = r#"Examples:
-  ferrite ctl put greeting 'hello\nworld'    escapes \n \r \t \\ \xNN work in input and output
-  ferrite ctl get greeting                   exit code 1 if not found
-  ferrite ctl scan --prefix user: --limit 10 --json
-  ferrite ctl put --txn login ada --ttl 1h   --txn selects transactional keys, which are separate
-  ferrite ctl apply add visits 1             checks, writes and counters in one atomic step
-  ferrite ctl import users.csv               load CSV or JSON Lines
-  ferrite ctl status                         the cluster's health
-  ferrite ctl backup create --to DIR         an online backup
-  ferrite ctl region --key greeting          the region and leader of a key
-  ferrite ctl grant app write --prefix app/  confine a certificate
+  ferrite ctl put --txn greeting 'hello\nworld'    escapes \n \r \t \\ \xNN work in input and output
+  ferrite ctl get --txn greeting                   exit code 1 if not found
+  ferrite ctl scan --txn --prefix user/ --json     at most 100 keys, unless you pass --limit
+  ferrite ctl apply add visits 1                   checks, writes and counters in one atomic step
+  ferrite ctl data import --txn users.csv          load CSV or JSON Lines
+  ferrite ctl status                               the cluster's health
+  ferrite ctl backup create --to DIR               an online backup
+  ferrite ctl grants add app write --prefix app/   confine a certificate
 
 Conventions:
+  Keys      --txn selects the transactional keys that `open` and HTTP use. Raw keys are separate
   Lists     `store` and `store list` both list, and so do the other nouns
   Removal   `remove` for the objects of a cluster, and `del` for keys
   Ranges    --start KEY and --end KEY, which is exclusive, or --prefix PREFIX
@@ -93,8 +94,8 @@ Conventions:
   Spans     300ms, 90s, 10m, 26h, 14d
 
 Each command has its own --help. For troubleshooting, see docs/operate/monitor.md.
-Exit codes: 0 done, 1 no (not found), 2 error. If the output is a pipe that closes, scan, watch and export stop with 0;
-all other commands run to their end."#;
+Exit codes: 0 done, 1 no (not found), 2 error. If the output is a pipe that closes, `scan`, `watch`
+and `data export` stop with 0. All other commands run to their end."#;
 
 /// For direct connections to stores, which bypass the client.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
@@ -185,21 +186,12 @@ pub enum Command {
     Get(data::GetArgs),
     Put(data::PutArgs),
     Del(data::DelArgs),
-    DelRange(data::DelRangeArgs),
-    Cas(data::CasArgs),
     Scan(data::ScanArgs),
     Apply(apply::ApplyArgs),
     Outcome(txn_data::OutcomeArgs),
     Lock(lease::LockArgs),
     Watch(watch::WatchArgs),
-    Import(transfer::import::ImportArgs),
-    Export(transfer::export::ExportArgs),
-    Migrate(transfer::migrate::MigrateArgs),
     Standby(standby::StandbyArgs),
-    #[command(hide = true)]
-    Promote(standby::promote::PromoteArgs),
-    #[command(hide = true)]
-    SwitchOver(standby::switch_over::SwitchOverArgs),
     /// Print the cluster's health and the reasons for it; exit code 1 unless it is healthy.
     Status,
     SafeToStop(safe_to_stop::SafeToStopArgs),
@@ -209,33 +201,70 @@ pub enum Command {
     Flashback(flashback::FlashbackArgs),
     Job(jobs::JobArgs),
     Store(schedule::StoreArgs),
-    Scheduler(schedule::SchedulerArgs),
-    Operator(schedule::OperatorArgs),
-    Rule(rule::RuleArgs),
-    Hot(schedule::HotArgs),
     Region(inspect::RegionArgs),
     Member(member::MemberArgs),
     Tenant(new_tenant::TenantArgs),
     Keyspace(keyspace::KeyspaceArgs),
-    Grant(tenants::GrantArgs),
-    Revoke(tenants::RevokeArgs),
     Grants(tenants::GrantsArgs),
     Feed(feed::FeedArgs),
     Gc(gc::GcArgs),
-    Compact(compact::CompactArgs),
-    Encryption(encryption::EncryptionArgs),
     UnsafeRecover(unsafe_recovery::UnsafeRecoverArgs),
     Offline(offline::OfflineArgs),
-    Certificates(certificates::CertificatesArgs),
-    SupportBundle(support::BundleArgs),
-    /// Print a fresh timestamp.
-    Tso,
     Txn(txn::TxnArgs),
+    #[command(subcommand)]
+    Data(groups::DataCommand),
+    #[command(subcommand)]
+    Placement(groups::PlacementCommand),
+    #[command(subcommand)]
+    Security(groups::SecurityCommand),
+    #[command(subcommand)]
+    Debug(groups::DebugCommand),
+
+    // The spellings of earlier releases.
+    #[command(hide = true)]
+    DelRange(data::DelRangeArgs),
+    #[command(hide = true)]
+    Cas(data::CasArgs),
+    #[command(hide = true)]
+    Import(transfer::import::ImportArgs),
+    #[command(hide = true)]
+    Export(transfer::export::ExportArgs),
+    #[command(hide = true)]
+    Migrate(transfer::migrate::MigrateArgs),
+    #[command(hide = true)]
+    Compact(compact::CompactArgs),
+    #[command(hide = true)]
+    Promote(standby::promote::PromoteArgs),
+    #[command(hide = true)]
+    SwitchOver(standby::switch_over::SwitchOverArgs),
+    #[command(hide = true)]
+    Rule(rule::RuleArgs),
+    #[command(hide = true)]
+    Scheduler(schedule::SchedulerArgs),
+    #[command(hide = true)]
+    Operator(schedule::OperatorArgs),
+    #[command(hide = true)]
+    Hot(schedule::HotArgs),
+    #[command(hide = true)]
+    Grant(tenants::GrantArgs),
+    #[command(hide = true)]
+    Revoke(tenants::RevokeArgs),
+    #[command(hide = true)]
+    Certificates(certificates::CertificatesArgs),
+    #[command(hide = true)]
+    Encryption(encryption::EncryptionArgs),
+    #[command(hide = true)]
+    SupportBundle(support::BundleArgs),
+    #[command(hide = true)]
+    Locks(locks::LocksArgs),
     /// Show all versions and the lock of a transactional key; exit code 1 if there are none.
+    #[command(hide = true)]
     Mvcc {
         key: String,
     },
-    Locks(locks::LocksArgs),
+    /// Print a fresh timestamp.
+    #[command(hide = true)]
+    Tso,
 }
 
 impl Command {
@@ -280,7 +309,8 @@ impl Command {
 }
 
 /// Runs one command. The exit code is 0 for success and 1 for a negative result. The caller turns an error into 2.
-pub async fn run(args: Args, load: LoadSettings) -> anyhow::Result<ExitCode> {
+pub async fn run(mut args: Args, load: LoadSettings) -> anyhow::Result<ExitCode> {
+    args.command = args.command.ungrouped();
     ensure!(
         args.keyspace.is_none() || !args.command.destroys_across_keyspaces(),
         "nothing was changed: this command affects all keyspaces, and cannot be limited to one; omit --keyspace"
@@ -354,13 +384,13 @@ async fn execute(args: Args, load: LoadSettings) -> anyhow::Result<ExitCode> {
         None => client.border(key),
     };
     let done = match args.command {
-        Command::Get(get) => data::get(&client, &mut out, &get).await,
-        Command::Put(put) => data::put(&client, &out, &put).await,
-        Command::DelRange(range) => data::del_range(&client, &out, &range).await,
+        Command::Get(ref get) => data::get(&args, &client, &mut out, get).await,
+        Command::Put(put) => data::put(&client, &mut out, &put).await,
+        Command::DelRange(ref range) => data::del_range(&args, &client, &out, range).await,
         Command::Cas(swap) => data::cas(&client, &mut out, &swap).await,
         Command::Compact(compact) => compact::run(&client, &mut out, &compact).await,
-        Command::Del(del) => data::del(&client, &out, &del).await,
-        Command::Scan(scan) => data::scan(&client, &mut out, &scan).await,
+        Command::Del(ref del) => data::del(&args, &client, &mut out, del).await,
+        Command::Scan(ref scan) => data::scan(&args, &client, &mut out, scan).await,
         Command::Import(_)
         | Command::Export(_)
         | Command::Migrate(_)
@@ -394,6 +424,7 @@ async fn execute(args: Args, load: LoadSettings) -> anyhow::Result<ExitCode> {
         Command::Gc(ref gc) => gc::run(&args, &client, &mut out, gc).boxed_local().await,
         Command::UnsafeRecover(rescue) => unsafe_recovery::run(&client, &mut out, &rescue, time).await,
         Command::Status | Command::SafeToStop(_) | Command::Encryption(_) => unreachable!("served above, without a client"),
+        Command::Data(_) | Command::Placement(_) | Command::Security(_) | Command::Debug(_) => unreachable!("it is ungrouped"),
         Command::Tso => inspect::tso(&client, &mut out).await,
         Command::Txn(_)
         | Command::Apply(_)
@@ -416,11 +447,11 @@ async fn execute(args: Args, load: LoadSettings) -> anyhow::Result<ExitCode> {
 async fn execute_on_txn_keys(args: &Args, out: &mut Output<impl Write>) -> anyhow::Result<bool> {
     let (client, timeout) = (connect_txn(args).await?, args.timeout.0);
     let done = match &args.command {
-        Command::Get(get) => txn_data::get(&client, out, get).await,
+        Command::Get(get) => txn_data::get(args, &client, out, get).await,
         Command::Put(put) => txn_data::put(&client, out, put).await,
-        Command::Del(del) => txn_data::del(&client, out, del).await,
-        Command::DelRange(range) => txn_data::del_range(&client, out, range, timeout).await,
-        Command::Scan(scan) => txn_data::scan(&client, out, scan).await,
+        Command::Del(del) => txn_data::del(args, &client, out, del).await,
+        Command::DelRange(range) => txn_data::del_range(args, &client, out, range).await,
+        Command::Scan(scan) => txn_data::scan(args, &client, out, scan).await,
         Command::Apply(batch) => apply::run(&client, out, batch).await,
         Command::Outcome(outcome) => txn_data::outcome(&client, out, outcome).await,
         Command::Txn(script) => txn::run(&client, out, script, timeout).await,

@@ -60,6 +60,17 @@ impl RequiredRangeArgs {
     }
 }
 
+impl From<RangeFlags> for RequiredRangeArgs {
+    fn from(flags: RangeFlags) -> RequiredRangeArgs {
+        let range = RangeArgs {
+            flags,
+            start_word: None,
+            end_word: None,
+        };
+        RequiredRangeArgs { range }
+    }
+}
+
 /// Rejects a range that is empty because its bounds are swapped or equal.
 pub fn ordered(range: KeyRange) -> anyhow::Result<KeyRange> {
     ensure!(

@@ -55,7 +55,7 @@ pub struct RevokeArgs {
     prefixes: Prefixes,
 }
 
-/// List or remove grants, or turn their enforcement on or off.
+/// List, add or remove grants, or turn their enforcement on or off.
 #[derive(Debug, clap::Args)]
 pub struct GrantsArgs {
     #[command(subcommand)]
@@ -66,6 +66,7 @@ pub struct GrantsArgs {
 enum GrantsAction {
     /// List the grants (the default).
     List,
+    Add(GrantArgs),
     Remove(RevokeArgs),
     /// Enforce the grants. Exit code 1 if a node has not confirmed it.
     On,
@@ -143,14 +144,16 @@ pub async fn revoke(args: &Args, form: Form, revoke: &RevokeArgs) -> anyhow::Res
 }
 
 pub async fn grants(args: &Args, out: &mut Output<impl Write>, grants: &GrantsArgs) -> anyhow::Result<bool> {
-    if let Some(GrantsAction::Remove(removal)) = &grants.action {
-        return revoke(args, out.form, removal).await;
+    match &grants.action {
+        Some(GrantsAction::Add(addition)) => return grant(args, out.form, addition).await,
+        Some(GrantsAction::Remove(removal)) => return revoke(args, out.form, removal).await,
+        _ => {}
     }
     let mut link = Link::connect(args).await?;
     match grants.action {
         Some(GrantsAction::On) => return link.change(Kind::Enforce(Enforcement::On.into())).await,
         Some(GrantsAction::Off { .. }) => return link.change(Kind::Enforce(Enforcement::Off.into())).await.map(|_| true),
-        None | Some(GrantsAction::List | GrantsAction::Remove(_)) => {}
+        None | Some(GrantsAction::List | GrantsAction::Add(_) | GrantsAction::Remove(_)) => {}
     }
     let described = link.describe().await?;
     let policy = described.policy.unwrap_or_default();

@@ -6,13 +6,14 @@ use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use base::Ts;
-use client::{CommitToken, Entry, ExactEntry, Mutation, Outcome, RunOptions, TxnClient};
+use client::{CommitToken, Entry, ExactEntry, KeyRange, Mutation, Outcome, RunOptions, TxnClient};
 use futures::TryStreamExt;
 use serde_json::Value;
 
 use super::data::{DelArgs, DelRangeArgs, GetArgs, PutArgs, ScanArgs};
 use super::output::{Field, Output};
 use super::text::excerpt;
+use super::{Args, other_kind};
 
 /// Settle a commit whose outcome is unknown; exit code 1 if it is not committed.
 ///
@@ -24,12 +25,14 @@ pub struct OutcomeArgs {
     token: String,
 }
 
-pub async fn get(client: &TxnClient, out: &mut Output<impl Write>, args: &GetArgs) -> anyhow::Result<bool> {
+pub async fn get(ctl: &Args, client: &TxnClient, out: &mut Output<impl Write>, args: &GetArgs) -> anyhow::Result<bool> {
+    let key = out.form.parse_key(&args.key)?;
     let Some(ExactEntry {
         entry, expires_at_ms, ..
-    }) = client.get_exact_entry(out.form.parse_key(&args.key)?).await?
+    }) = client.get_exact_entry(key.clone()).await?
     else {
         eprintln!("not found");
+        other_kind::suggest_raw(ctl, KeyRange::key(key)).await;
         return Ok(false);
     };
     let mut row = vec![("value", out.form.value(&entry.value))];
@@ -52,33 +55,38 @@ pub async fn put(client: &TxnClient, out: &Output<impl Write>, args: &PutArgs) -
     write(client, if args.keep_ttl { put.keep_ttl() } else { put }).await
 }
 
-pub async fn del(client: &TxnClient, out: &Output<impl Write>, args: &DelArgs) -> anyhow::Result<bool> {
-    write(client, Mutation::delete(out.form.parse_key(&args.key)?)).await
+pub async fn del(ctl: &Args, client: &TxnClient, out: &Output<impl Write>, args: &DelArgs) -> anyhow::Result<bool> {
+    let key = args.key(out.form)?;
+    other_kind::suggest_raw_if_empty(ctl, client, KeyRange::key(key.clone())).await;
+    write(client, Mutation::delete(key)).await
 }
 
 pub async fn del_range(
+    ctl: &Args,
     client: &TxnClient,
     out: &mut Output<impl Write>,
     args: &DelRangeArgs,
-    timeout: Duration,
 ) -> anyhow::Result<bool> {
     let range = args.range(out.form)?;
     ensure!(
         args.yes,
         "this deletes every transactional key in the range: pass --yes to confirm"
     );
-    let run = client.run_with(run_options(timeout), async |txn| txn.delete_range(range.clone()).await);
+    let run = client.run_with(run_options(ctl.timeout.0), async |txn| txn.delete_range(range.clone()).await);
     let (deleted, commit_ts) = run.await?;
+    if deleted == 0 {
+        other_kind::suggest_raw(ctl, range).await;
+    }
     out.card(vec![("deleted", deleted.into()), commit_ts_field(commit_ts)])?;
     Ok(true)
 }
 
-pub async fn scan(client: &TxnClient, out: &mut Output<impl Write>, args: &ScanArgs) -> anyhow::Result<bool> {
+pub async fn scan(ctl: &Args, client: &TxnClient, out: &mut Output<impl Write>, args: &ScanArgs) -> anyhow::Result<bool> {
     let (form, is_json) = (out.form, out.is_json());
     let range = args.range(form)?;
     let entries = client
         .snapshot(client.timestamp().await?)
-        .scan_exact_entries(range, args.options());
+        .scan_exact_entries(range.clone(), args.options());
     let rows = entries.map_ok(
         |ExactEntry {
              entry, expires_at_ms, ..
@@ -91,7 +99,10 @@ pub async fn scan(client: &TxnClient, out: &mut Output<impl Write>, args: &ScanA
             row
         },
     );
-    args.print(out, rows).await
+    if args.print(out, rows).await? == 0 {
+        other_kind::suggest_raw(ctl, range).await;
+    }
+    Ok(true)
 }
 
 pub async fn outcome(client: &TxnClient, out: &mut Output<impl Write>, args: &OutcomeArgs) -> anyhow::Result<bool> {

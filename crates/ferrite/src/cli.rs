@@ -314,10 +314,23 @@ fn run(command: Command) -> anyhow::Result<ExitCode> {
         Command::Bundle(args) => bundle::run(&args, &Ctl).map(|()| ExitCode::SUCCESS),
         Command::Completions { shell } => {
             let mut script = Vec::new();
-            clap_complete::generate(shell, &mut Cli::command(), "ferrite", &mut script);
+            clap_complete::generate(shell, &mut without_hidden(&Cli::command()), "ferrite", &mut script);
             print(&script)
         }
     }
+}
+
+/// Copies a command without its hidden subcommands, which clap would offer as completions.
+fn without_hidden(command: &clap::Command) -> clap::Command {
+    let visible = command.get_subcommands().filter(|subcommand| !subcommand.is_hide_set());
+    // clap needs static names, and the process exits after it has printed the script.
+    let name: &'static str = command.get_name().to_owned().leak();
+    clap::Command::new(name)
+        .about(command.get_about().cloned().unwrap_or_default())
+        .version(command.get_version().map(|_| VERSION))
+        .args(command.get_arguments())
+        .groups(command.get_groups())
+        .subcommands(visible.map(without_hidden))
 }
 
 /// Serves `ferrite bundle`, because only this module uses `ctl`.

@@ -157,6 +157,34 @@ fn old_verbs_mean_remove() {
 }
 
 #[test]
+fn a_grouped_command_is_its_released_spelling() {
+    let meaning = |line: &str| format!("{:?}", must_parse(line).ungrouped());
+    for group in ["data", "placement", "security", "debug"] {
+        for member in Cli::command().find_subcommand(group).unwrap().get_subcommands() {
+            let is_of_member = |line: &&str| line.split(' ').next() == Some(member.get_name());
+            let lines = Vec::from_iter(RELEASED.lines().filter(is_of_member));
+            assert!(!lines.is_empty(), "{group} {member}");
+            for line in lines {
+                assert_eq!(meaning(&format!("{group} {line}")), meaning(line));
+            }
+        }
+    }
+    for flags in ["--prefix p", "--start a --end b --txn --yes"] {
+        assert_eq!(meaning(&format!("del {flags}")), meaning(&format!("del-range {flags}")));
+    }
+    must_parse("grants add app write --prefix a");
+}
+
+#[test]
+fn an_expectation_is_never_ignored() {
+    for line in ["put k v --expect a", "put k v --expect-absent", "del k --expect a"] {
+        must_parse(line);
+        assert!(parse(&format!("{line} --txn")).is_err(), "{line}");
+    }
+    assert!(parse("del --prefix p --expect a --yes").is_err());
+}
+
+#[test]
 fn standby_commands_keep_their_released_spellings() {
     for old in ["promote 17 --yes", "switch-over 17 --from h:1 --wait 5s --yes"] {
         let new = format!("{:?}", must_parse(&format!("standby {old}")));
@@ -234,7 +262,7 @@ fn every_range_takes_the_same_flags() {
         let flags = Vec::from_iter(["start", "end", "prefix"].into_iter().filter(has));
         match path.as_str() {
             // A grant is for prefixes, and a region is between two stored boundaries.
-            "grant" | "revoke" | "grants remove" => assert_eq!(flags, ["prefix"]),
+            "grant" | "revoke" | "grants add" | "grants remove" => assert_eq!(flags, ["prefix"]),
             "offline create-region" => assert_eq!(flags, ["start", "end"]),
             _ => assert!(matches!(flags.len(), 0 | 3), "`{path}` has only {flags:?}"),
         }
@@ -267,6 +295,16 @@ fn bounds_are_flags_or_words() {
 
 #[test]
 fn a_change_of_a_range_needs_both_bounds() {
+    for line in [
+        "del",
+        "del --start a",
+        "del --end b",
+        "del a b",
+        "del a --end b",
+        "del a --prefix p",
+    ] {
+        assert!(parse(&format!("{line} --yes")).is_err(), "{line}");
+    }
     for verb in ["del-range", "feed enable", "feed disable"] {
         must_parse(&format!("{verb} --start a --end b"));
         for bounds in ["", "a", "--start a", "--end b"] {
