@@ -19,10 +19,11 @@ fn cluster(api: &str, keys: &[&str]) -> (Bench, Vec<RegionInfo>) {
     boundaries.push(Vec::new());
     let mut regions = Vec::new();
     for (id, bounds) in (10..).zip(boundaries.windows(2)) {
-        let info = RegionInfo {
+        let mut info = RegionInfo {
             approximate_bytes: 1 << 20,
-            ..heartbeat(region(id, &bounds[0], &bounds[1], 1, &[peer(100 + id, 1)]), 6)
+            ..heartbeat(region(id, b"", b"", 1, &[peer(100 + id, 1)]), 6)
         };
+        (info.region.start_key, info.region.end_key) = (bounds[0].clone().into(), bounds[1].clone().into());
         bench.beat(info.clone()).unwrap();
         regions.push(info);
     }
