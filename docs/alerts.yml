@@ -51,7 +51,7 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "Regions have no quorum: see `ferrite ctl status` and `ferrite ctl rule check`"
+          summary: "Regions have no quorum: see `ferrite ctl status` and `ferrite ctl placement rule check`"
       - alert: FerriteRegionsClosed
         expr: avg by (job) (ferrite_health_condition{code="regions_closed", severity="critical"}) >= 0.5
         labels:
@@ -225,14 +225,14 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "Regions are under-replicated: see `ferrite ctl rule check`"
+          summary: "Regions are under-replicated: see `ferrite ctl placement rule check`"
       - alert: FerriteSingleReplica
         expr: avg by (job) (ferrite_health_condition{code="single_replica", severity="warning"}) >= 0.5
         for: 10m
         labels:
           severity: warning
         annotations:
-          summary: "Data has only one replica, although there are several stores: see `ferrite ctl rule list`"
+          summary: "Data has only one replica, although there are several stores: see `ferrite ctl placement rule list`"
       - alert: FerriteZoneDependency
         expr: avg by (job) (ferrite_health_condition{code="zone_dependency", severity="warning"}) >= 0.5
         for: 30m
@@ -307,7 +307,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.instance }} writes plain text, while other nodes encrypt: see `ferrite ctl encryption`"
+          summary: "{{ $labels.instance }} writes plain text, while other nodes encrypt: see `ferrite ctl security encryption`"
       - alert: FerriteBackupFailed
         expr: avg by (job) (ferrite_health_condition{code="backup_failed", severity="warning"}) >= 0.5
         for: 5m
@@ -435,7 +435,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "Transactions wait for each other on {{ $labels.instance }}: see `ferrite ctl locks`"
+          summary: "Transactions wait for each other on {{ $labels.instance }}: see `ferrite ctl debug locks`"
       - alert: FerriteBackupOld
         # Each schedule has its own limit. Without one, the rule expects a backup each day.
         expr: >-

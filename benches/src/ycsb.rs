@@ -53,7 +53,7 @@ pub struct Args {
     ///     head         reads of the first item of a queue
     ///     consume      writes and deletes 50,000 items at the head of that queue
     ///     overwrite    loads every record again; `overwrite/3` does so three times
-    ///     compact      runs `ferrite ctl compact`
+    ///     compact      runs `ferrite ctl data compact`
     ///     idle         CPU time and thread sleeps per second without requests
     ///     footprint    memory, disk, write amplification and start time
     ///     slow-leader  five puts while the leader's syncs take 300 ms longer; requires stores=3,regions=1

@@ -9,9 +9,9 @@ start_application() {
     return
   fi
   start_secure_node
-  ferrite ctl certificates shop-app
+  ferrite ctl security certificates shop-app
   ferrite ctl keyspace create shop
-  retry ferrite ctl grant shop-app write --keyspace shop
+  retry ferrite ctl grants add shop-app write --keyspace shop
   use_certificate shop-app
   export APP_KEYSPACE=shop APP_ENTRY_ADDR=db-1:2370
   # The pages tell the reader to add this flag.
@@ -27,7 +27,7 @@ save_files() {
 # Starts one node with the API version, TLS and roles of docs/operate/deploy.md.
 start_secure_node() {
   hosts db-1 db-2 db-3
-  ferrite ctl certificates db-1 admin
+  ferrite ctl security certificates db-1 admin
   save secure.toml <<'EOF'
 [server]
 api-version = "v2"

@@ -57,7 +57,7 @@ deploy_bundles() {
 # The script edits the configuration, which is taken from that page.
 deploy() {
   local n
-  ferrite ctl certificates db-1 db-2 db-3 admin prometheus
+  ferrite ctl security certificates db-1 db-2 db-3 admin prometheus
   (umask 077; openssl rand -hex 32 >master.key)
   eval "$(grep '> admin.profile' docs/operate/deploy-by-hand.md)"
   # shellcheck disable=SC2094 # the argument names a block of the page
@@ -75,7 +75,7 @@ await_cluster() {
   local n
   export FERRITE_PROFILE=$PWD/admin.profile
   for n in 1 2 3; do ssh db-$n systemctl start ferrite; done
-  retry ferrite ctl rule check --strict
+  retry ferrite ctl placement rule check --strict
 }
 
 # block_of PAGE FILE: prints the code block that a page saves as FILE.

@@ -35,7 +35,7 @@ start_log_backup() {
 # Prints the cluster's time, which lies after all earlier commits and before all later ones.
 cluster_time() {
   sleep 0.2
-  ferrite ctl tso | awk '$1 == "time" { print $2 }'
+  ferrite ctl debug tso | awk '$1 == "time" { print $2 }'
   sleep 0.2
 }
 
@@ -80,7 +80,7 @@ deploy_shop() {
   install_command sudo <<<'exec "${@:3}"'
   deploy "$@"
   ferrite ctl keyspace create shop
-  retry ferrite ctl grant shop-app write --keyspace shop
+  retry ferrite ctl grants add shop-app write --keyspace shop
   retry ferrite ctl --keyspace shop put --txn orders/1 paid
   retry ferrite ctl region --compare
 }

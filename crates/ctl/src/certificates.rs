@@ -12,10 +12,10 @@ use super::output::Output;
 
 const EXAMPLES: &str = "\
 Examples:
-  ferrite ctl certificates db-1 db-2 db-3 admin       three servers and a client
-  ferrite ctl certificates db-4=db-4.example.com,10.0.0.4
-  ferrite ctl certificates --days 90 db-1             renew db-1, which reloads it without a restart
-  ferrite ctl certificates revoke leaked.pem          lock out one certificate
+  ferrite ctl security certificates db-1 db-2 db-3 admin    three servers and a client
+  ferrite ctl security certificates db-4=db-4.example.com,10.0.0.4
+  ferrite ctl security certificates --days 90 db-1          renew db-1, without a restart
+  ferrite ctl security certificates revoke leaked.pem       lock out one certificate
 
 docs/operate/secure.md explains how to install the files.";
 

@@ -17,7 +17,7 @@ const NODES_AT_ONCE: usize = 16;
 
 /// Show the bytes under each data key and in plain text, for every store and PD member.
 ///
-/// `ferrite ctl compact` moves the data of stores to their current keys. See docs/operate/encrypt.md.
+/// `ferrite ctl data compact` moves the data of stores to their current keys. See docs/operate/encrypt.md.
 #[derive(Debug, clap::Args)]
 pub struct EncryptionArgs {
     #[command(subcommand)]

@@ -153,13 +153,14 @@ pub async fn run(args: &Args, out: &mut Output<impl Write>, command: &TenantArgs
     if let Some(kept) = tenant.profile.filter(|kept| replaces && !kept.endpoints.iter().any(is_used)) {
         eprintln!(
             "warning: {file} keeps the endpoints {}, which this command did not use. If they are another cluster's, as after a \
-             switchover, edit them, and run `ferrite ctl certificates revoke --name {name} --keep {file}` in that cluster too",
+             switchover, edit them, and run `ferrite ctl security certificates revoke --name {name} --keep {file}` in that \
+             cluster too",
             kept.endpoints.join(","),
             file = path.display()
         );
     }
     if is_reduced {
-        eprintln!("warning: {name} has other grants, but none for the keys of its profile; add it with `ferrite ctl grant`");
+        eprintln!("warning: {name} has other grants, but none for the keys of its profile; add it with `ferrite ctl grants add`");
     } else {
         let read = read_with(args, &Profile::load(&path)?, prefix.clone()).await;
         read.with_context(|| {
@@ -274,7 +275,8 @@ impl Tenant<'_> {
         ensure!(
             self.profile.is_none() && !may_be_revoked,
             "{name} already has a certificate, whose grant was revoked or never given. Run `ferrite ctl tenant replace {name}` \
-             to lock out all earlier profiles and write a new one. If none has leaked, `ferrite ctl grant` gives them all access"
+             to lock out all earlier profiles and write a new one. If none has leaked, `ferrite ctl grants add` gives them all \
+             access"
         );
         Ok(())
     }
@@ -286,7 +288,7 @@ impl Tenant<'_> {
         ensure!(
             !must_exist || has_files || !scopes.is_empty() || self.keyspaces.iter().any(|keyspace| keyspace.name == name),
             "{name} has no grant, keyspace, profile or certificate; check the name with `ferrite ctl grants`, or run \
-             `ferrite ctl certificates revoke --name {name}` and then `ferrite ctl tenant create {name}`"
+             `ferrite ctl security certificates revoke --name {name}` and then `ferrite ctl tenant create {name}`"
         );
         let is_granted = |keyspace: &&KeyspaceMeta| scopes.contains(&Scope::Keyspace(keyspace.id));
         let granted = Vec::from_iter(
@@ -302,7 +304,7 @@ impl Tenant<'_> {
             (Some(given), Some(kept)) => {
                 ensure!(
                     given == kept || link.keyspace(given).await?.name == kept,
-                    "{name}.profile has another keyspace; omit --keyspace, or use `ferrite ctl grant` to add one"
+                    "{name}.profile has another keyspace; omit --keyspace, or use `ferrite ctl grants add` to add one"
                 );
                 kept
             }

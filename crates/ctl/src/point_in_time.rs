@@ -8,7 +8,7 @@ const MS_MIN: u64 = 946_684_800_000;
 /// The first millisecond of the year 4000. The physical part of a timestamp overflows soon after.
 const MS_MAX: u64 = 64_060_588_800_000;
 const EXPECTED: &str = "expected a time with a zone, such as '2026-12-28 14:03:07 UTC' or 2026-12-28T15:03:07.250+01:00, \
-                        or a timestamp from `ferrite ctl tso`";
+                        or a timestamp from `ferrite ctl debug tso`";
 
 /// Like [`parse`], but every number is a timestamp. This is for a checkpoint or a limit, which can be 0 or the maximum.
 pub fn parse_with_any_ts(text: &str) -> Result<PointInTime, String> {

@@ -24,14 +24,14 @@ const FAULTS_MAX: usize = 1000;
 
 const EXAMPLES: &str = "\
 Examples:
-  ferrite ctl rule set app/five --count 5 --prefix app:
+  ferrite ctl placement rule set app/five --count 5 --prefix app:
       Five replicas of the keys with a prefix.
 
-  ferrite ctl rule set geo/lead --role leader --count 1 --constraint zone=z1
-  ferrite ctl rule set geo/rest --role follower --count 2 --constraint zone!=z1
+  ferrite ctl placement rule set geo/lead --role leader --count 1 --constraint zone=z1
+  ferrite ctl placement rule set geo/rest --role follower --count 2 --constraint zone!=z1
       Leaders in one zone, the other replicas elsewhere; without the second rule they are anywhere.
 
-  ferrite ctl rule check
+  ferrite ctl placement rule check
       Regions that do not satisfy the rules yet, with the reason.";
 
 /// Manage placement rules: the number, role and location of replicas for a key range.

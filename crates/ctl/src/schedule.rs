@@ -35,17 +35,17 @@ Examples:
 
 const SCHEDULER_EXAMPLES: &str = "\
 Examples:
-  ferrite ctl scheduler list
-  ferrite ctl scheduler location-labels zone,host    keep replicas in different zones, then hosts
-  ferrite ctl scheduler add evict-leader 4           keep leaders off a store
-  ferrite ctl scheduler pause balance-region 10m     leave regions where they are";
+  ferrite ctl placement scheduler list
+  ferrite ctl placement scheduler location-labels zone,host    spread over zones, then hosts
+  ferrite ctl placement scheduler add evict-leader 4           keep leaders off a store
+  ferrite ctl placement scheduler pause balance-region 10m     leave regions where they are";
 
 const OPERATOR_EXAMPLES: &str = "\
 Examples:
-  ferrite ctl operator                             list the running operators
-  ferrite ctl operator add transfer-leader 7 3     make store 3 the leader of region 7
-  ferrite ctl operator add transfer-peer 7 1 3     move the replica of region 7 on store 1 to store 3
-  ferrite ctl operator remove 7                    cancel the operator of region 7";
+  ferrite ctl placement operator                             list the running operators
+  ferrite ctl placement operator add transfer-leader 7 3     make store 3 the leader of region 7
+  ferrite ctl placement operator add transfer-peer 7 1 3     move its replica from store 1 to 3
+  ferrite ctl placement operator remove 7                    cancel the operator of region 7";
 
 /// List, show, drain or remove stores.
 #[derive(Debug, clap::Args)]

@@ -26,9 +26,9 @@ const IF_LEAKED: &str = "if one has leaked, see docs/operate/leaked-certificate.
 
 const GRANT_EXAMPLES: &str = "\
 Examples:
-  ferrite ctl grant shop-app write --keyspace shop     API V2
-  ferrite ctl grant reports read --prefix orders/      API V1
-  ferrite ctl grant elector write --etcd-prefix /election/
+  ferrite ctl grants add shop-app write --keyspace shop     API V2
+  ferrite ctl grants add reports read --prefix orders/      API V1
+  ferrite ctl grants add elector write --etcd-prefix /election/
 
 The first grant turns enforcement on. From then on, a certificate that is neither an admin nor a peer can use only what it is
 granted. See docs/operate/tenants.md.";

@@ -42,7 +42,7 @@ pub enum Failure {
         "this store has lost Raft entries that it had synced, so its disk was probably rolled back; start it again, and its replicas are rebuilt"
     )]
     StoreRolledBack,
-    #[error("{} holds data of TiKV or its PD, which Ferrite cannot open; use an empty --data-dir, and copy the data with `ferrite ctl migrate`", .dir.display())]
+    #[error("{} holds data of TiKV or its PD, which Ferrite cannot open; use an empty --data-dir, and copy the data with `ferrite ctl data migrate`", .dir.display())]
     UpstreamData { dir: PathBuf },
     #[error("{dir} holds a store of cluster {cluster} but no PD data, and a new cluster could not use that store; if a PD member survives, pass its address to --join, and if all are lost, run `ferrite ctl offline found-pd {dir}`", dir = .data_dir.display())]
     PdLost { data_dir: PathBuf, cluster: ClusterId },

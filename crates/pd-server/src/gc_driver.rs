@@ -296,7 +296,7 @@ impl GcPolicy for Policy {
             warn!(
                 start_ts = start_ts.0,
                 error = %base::log::chain(error),
-                "GC skipped the locks of a malformed transaction; see `ferrite ctl locks`"
+                "GC skipped the locks of a malformed transaction; see `ferrite ctl debug locks`"
             );
         }
         is_malformed

@@ -20,9 +20,9 @@ const DATED_FROM_MS: u64 = 946_684_800_000;
 
 const EXAMPLES: &str = "\
 Examples:
-  ferrite ctl certificates revoke leaked.profile                       one certificate
-  ferrite ctl certificates revoke --name ada                           all that ada has so far
-  ferrite ctl certificates revoke --name admin --keep admin.profile    those before a renewal
+  ferrite ctl security certificates revoke leaked.profile                       one certificate
+  ferrite ctl security certificates revoke --name ada                           all of ada's
+  ferrite ctl security certificates revoke --name admin --keep admin.profile    earlier ones
 
 For a tenant, use `ferrite ctl tenant replace`. See docs/operate/leaked-certificate.md.";
 
@@ -79,8 +79,8 @@ pub async fn apply(args: &Args, cluster: &Connections, revocation: Revocation, f
     // A repetition by name alone would also revoke a certificate that was handed out in the meantime.
     let check = match revocation.serial.as_str() {
         "" => format!(
-            "run `ferrite ctl certificates revoke --name {} --keep FILE` with its new profile or certificate. Omit --keep only \
-             if it has none",
+            "run `ferrite ctl security certificates revoke --name {} --keep FILE` with its new profile or certificate. Omit \
+             --keep only if it has none",
             revocation.name
         ),
         _ => "repeat the command".to_owned(),

@@ -83,7 +83,8 @@ impl LossArgs {
             let (region, chosen) = (fork.sides[0].best.id(), fork.choose(keep));
             for side in fork.sides.iter().filter(|side| side.has_own_writes && chosen != Ok(*side)) {
                 eprintln!(
-                    "region {region}: discarding store {0}'s side loses its writes; `ferrite ctl export --from-store {0}` saves them",
+                    "region {region}: discarding store {0}'s side loses its writes; `ferrite ctl data export --from-store {0}` \
+                     saves them",
                     side.best.store
                 );
             }

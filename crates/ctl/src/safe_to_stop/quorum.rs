@@ -156,7 +156,7 @@ impl Check {
         !self.stopping_stores.is_empty() && self.next_key.is_some()
     }
 
-    /// `has_fault` means that `ferrite ctl rule check` lists the region.
+    /// `has_fault` means that `ferrite ctl placement rule check` lists the region.
     pub fn add_region(&mut self, region: &Region, has_fault: bool) {
         let Some(meta) = &region.region else { return };
         // Until its leader reports it, a new PD leader lists an initial region with the single peer that it had at the bootstrap.
@@ -202,7 +202,8 @@ impl Check {
         let has_gap = self.has_gap || self.needs_regions();
         let mut reasons = self.reasons;
         if has_gap {
-            reasons.push("PD does not know the replicas of some key ranges yet; see `ferrite ctl rule check`".to_owned());
+            reasons
+                .push("PD does not know the replicas of some key ranges yet; see `ferrite ctl placement rule check`".to_owned());
         }
         reasons.extend(match (self.regions_lost, self.first_lost) {
             (0, _) => None,

@@ -17,13 +17,13 @@ use crate::output::Output;
 
 const EXAMPLES: &str = "\
 Examples:
-  ferrite ctl export users.csv --prefix user:
-  ferrite ctl export --txn --format jsonl | gzip > data.jsonl.gz";
+  ferrite ctl data export users.csv --prefix user:
+  ferrite ctl data export --txn --format jsonl | gzip > data.jsonl.gz";
 
 /// Write key-value pairs as CSV or JSON Lines, in key order.
 ///
-/// Binary data, and text that a spreadsheet would run as a formula, is encoded as the row's `encoding` field says. `import`
-/// restores the exact bytes.
+/// Binary data, and text that a spreadsheet would run as a formula, is encoded as the row's `encoding` field says.
+/// `data import` restores the exact bytes.
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub struct ExportArgs {

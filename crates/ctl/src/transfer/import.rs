@@ -31,9 +31,9 @@ const EXPIRY_OVERHEAD_BYTES: usize = 24;
 const LOCK_OVERHEAD_BYTES: usize = 160;
 
 const EXAMPLES: &str = r#"Examples:
-  ferrite ctl import users.csv
-  ferrite ctl import legacy.csv --no-header --separator ';' --charset windows-1252
-  echo '{"key": "greeting", "value": "hello"}' | ferrite ctl import - --txn"#;
+  ferrite ctl data import users.csv
+  ferrite ctl data import legacy.csv --no-header --separator ';' --charset windows-1252
+  echo '{"key": "greeting", "value": "hello"}' | ferrite ctl data import - --txn"#;
 
 /// Load key-value pairs from CSV or JSON Lines, overwriting existing keys.
 ///

@@ -14,10 +14,10 @@ use crate::text::excerpt;
 
 const EXAMPLES: &str = "\
 Examples:
-  ferrite ctl migrate --from old-pd:2379 --txn
-  ferrite ctl migrate --from old-pd:2379 --prefix user:
-  ferrite ctl migrate --from old-pd:2379 --from-keyspace shop --keyspace shop
-  ferrite ctl migrate --from-profile old.profile --profile new.profile --txn";
+  ferrite ctl data migrate --from old-pd:2379 --txn
+  ferrite ctl data migrate --from old-pd:2379 --prefix user:
+  ferrite ctl data migrate --from old-pd:2379 --from-keyspace shop --keyspace shop
+  ferrite ctl data migrate --from-profile old.profile --profile new.profile --txn";
 
 /// Copy data from a TiKV or Ferrite cluster into this one, then compare them; exit code 1 if they differ.
 ///

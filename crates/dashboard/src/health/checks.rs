@@ -25,7 +25,7 @@ const FLASHBACK_STALL: Duration = Duration::from_secs(15);
 /// With less free space, the etcd store rejects ordinary writes.
 const ETCD_FREE_BYTES_MIN: usize = 64 << 10;
 /// Replaces the advice to give up stores, whose data may only be out of reach.
-const REPAIR_LINKS: &str = "Repair the broken links, and start any store that is down. See `ferrite ctl rule check`.";
+const REPAIR_LINKS: &str = "Repair the broken links, and start any store that is down. See `ferrite ctl placement rule check`.";
 
 pub fn findings(cluster: &Cluster) -> Vec<Finding> {
     let mut found: Vec<_> = cluster.topology.jobs.findings().collect();

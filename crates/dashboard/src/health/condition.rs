@@ -62,7 +62,7 @@ conditions! {
         "Stop all PD members, and continue from one with `ferrite ctl offline unsafe-recover-pd`. \
          See docs/operate/recover/fork.md.";
     RegionsUnavailable: "regions_unavailable", Critical, Cluster, "Regions without a quorum",
-        "Start the stores that are down. See `ferrite ctl rule check`.";
+        "Start the stores that are down. See `ferrite ctl placement rule check`.";
     RegionsClosed: "regions_closed", Critical, Cluster, "Regions are closed by a flashback that makes no progress",
         "If TiDB's FLASHBACK CLUSTER closed them, start a TiDB server, which finishes it. \
          Only if none ever will, reopen them with `ferrite ctl flashback --cancel --yes`.";
@@ -73,7 +73,7 @@ conditions! {
     WritesBlocked: "disk_hung", Critical, Cluster, "Disk does not complete writes",
         "Too few other nodes can write. Check the kernel log and the free space, and start the nodes that are down.";
     RequestsFailing: "requests_failing", Critical, Node, "Requests fail",
-        "Resolve the other reasons first. Then check the network between the stores, and see `ferrite ctl rule check`.";
+        "Resolve the other reasons first. Then check the network between the stores, and see `ferrite ctl placement rule check`.";
     EtcdFull: "etcd_full", Critical, Cluster, "PD's etcd store is full",
         "Delete keys or leases with etcdctl. Elections, sessions and jobs need space in it.";
     AllStoresCorrupt: "corrupt_replicas", Critical, Cluster, "Corrupt replicas",
@@ -114,11 +114,11 @@ conditions! {
     DrainStuck: "drain_stuck", Warning, Cluster, "Drain cannot finish",
         "Add or start a store that can take the replicas, or cancel with `ferrite ctl store keep`.";
     RuleUnsatisfiable: "rule_unsatisfiable", Warning, Cluster, "Placement rules cannot be met",
-        "Add stores with matching labels, or change the rule. See `ferrite ctl rule list`.";
+        "Add stores with matching labels, or change the rule. See `ferrite ctl placement rule list`.";
     RegionsUnderReplicated: "regions_under_replicated", Warning, Cluster, "Regions with a missing or lagging replica",
-        "Start or replace the stores that are down, or add one. See `ferrite ctl rule check`.";
+        "Start or replace the stores that are down, or add one. See `ferrite ctl placement rule check`.";
     SingleReplica: "single_replica", Warning, Cluster, "Data has only one replica, although there are several stores",
-        "The loss of one disk loses data. With three stores, raise the count to 3. See `ferrite ctl rule list`.";
+        "The loss of one disk loses data. With three stores, raise the count to 3. See `ferrite ctl placement rule list`.";
     ZoneDependency: "zone_dependency", Warning, Cluster, "The cluster would not survive the loss of a zone",
         "Move PD members to other zones. PD spreads replicas itself if rules and space allow it. \
          See docs/operate/place-replicas.md.";
@@ -142,7 +142,7 @@ conditions! {
     CaExpiring: "ca_expiring", Warning, Node, "CA certificate expires soon",
         "Add a new CA to the CA file of every node and client, and then issue new certificates with it.";
     NodeUnencrypted: "node_unencrypted", Warning, Node, "Writes plain text, while other nodes encrypt",
-        "Give it a master key in `[security.encryption]`, and restart it. See `ferrite ctl encryption`.";
+        "Give it a master key in `[security.encryption]`, and restart it. See `ferrite ctl security encryption`.";
     BackupFailed: "backup_failed", Warning, Cluster, "A backup has failed",
         "Fix the cause. See `ferrite ctl job`.";
     BackupOverdue: "backup_overdue", Warning, Cluster, "A scheduled backup is overdue",
@@ -177,7 +177,7 @@ conditions! {
     SingleStore: "single_store", Notice, Cluster, "The data is on a single store",
         "Add two more to tolerate a failure.";
     ZonesNotSpread: "zone_dependency", Notice, Cluster, "The cluster would not survive the loss of a zone",
-        "Put stores and PD members in three zones, and run `ferrite ctl scheduler location-labels zone,host`.";
+        "Put stores and PD members in three zones, and run `ferrite ctl placement scheduler location-labels zone,host`.";
     KeysFenced: "keys_fenced", Notice, Cluster, "Some keys are fenced after a switchover",
         "Point their applications at the new primary.";
     Standby: "standby", Notice, Cluster, "The cluster or some of its keys are a standby",

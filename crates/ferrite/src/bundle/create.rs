@@ -95,7 +95,9 @@ pub fn run(args: &CreateArgs) -> Result<()> {
     }
     eprintln!("Install the bundles in this order:{commands}");
     if lacked_zones && !plan.zones.is_empty() {
-        eprintln!("Then restart one node at a time, and spread the replicas:\n  ferrite ctl scheduler location-labels zone,host");
+        eprintln!(
+            "Then restart one node at a time, and spread the replicas:\n  ferrite ctl placement scheduler location-labels zone,host"
+        );
     }
     if let Some(commands) = primary_commands {
         let profile = dir.join(ADMIN_PROFILE);

@@ -151,6 +151,6 @@ fn data_directories_of_tikv_are_rejected() {
         let dir = tempfile::tempdir().unwrap();
         std::fs::create_dir_all(dir.path().join(marker)).unwrap();
         let error = translate(&format!("{command} --data-dir {}", dir.path().display()), "").unwrap_err();
-        assert!(error.contains("ferrite ctl migrate"), "{error}");
+        assert!(error.contains("ferrite ctl data migrate"), "{error}");
     }
 }

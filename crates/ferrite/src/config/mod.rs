@@ -79,8 +79,8 @@ section! { "server",
         pub status_addr: String = "127.0.0.1:20180".into(),
         /// The status port's `host:port` as others reach it. Defaults to `status-addr`.
         pub advertise_status_addr: String = String::new(),
-        /// Location labels of the store, such as `["zone=z1", "host=h1"]`. `ferrite ctl scheduler location-labels` selects the
-        /// ones across which replicas are spread.
+        /// Location labels of the store, such as `["zone=z1", "host=h1"]`. `ferrite ctl placement scheduler location-labels`
+        /// selects the ones across which replicas are spread.
         pub labels: Vec<String> = Vec::new(),
         /// Memory from which the store derives its caches and budgets. At least 256MiB. 0 means the machine's memory, or the
         /// limit of the process's cgroup. Set it if other programs share that memory.

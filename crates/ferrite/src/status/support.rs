@@ -1,5 +1,5 @@
-//! The routes that `ferrite ctl support-bundle` reads. The store and PD ports serve them too, because a status port may listen
-//! only on loopback.
+//! The routes that `ferrite ctl debug support-bundle` reads. The store and PD ports serve them too, because a status port may
+//! listen only on loopback.
 
 use std::fs::{self, File};
 use std::io::{self, Read, Seek, SeekFrom};

@@ -98,9 +98,9 @@ impl FlashbackHost for StoreFlashbackHost {
                 "failed to resolve locks for a flashback"
             );
             Err(match error.hint() {
-                client::Hint::Configuration | client::Hint::Refused => {
-                    Error::Flashback(format!("its locks cannot be resolved ({reason}); see `ferrite ctl locks`"))
-                }
+                client::Hint::Configuration | client::Hint::Refused => Error::Flashback(format!(
+                    "its locks cannot be resolved ({reason}); see `ferrite ctl debug locks`"
+                )),
                 _ => busy("failed to resolve the region's locks"),
             })
         };

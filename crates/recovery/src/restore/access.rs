@@ -182,8 +182,8 @@ impl Access {
             .filter(|_| !is_origin && cluster.pd().dialer().is_secure())
         {
             warnings.push(format!(
-                "a revoked certificate may work here, so check `ferrite ctl certificates revoked` afterwards; cannot look for \
-                 newer revocations: {error}"
+                "a revoked certificate may work here, so check `ferrite ctl security certificates revoked` afterwards; cannot \
+                 look for newer revocations: {error}"
             ));
         }
         if let Some(error) = unreadable

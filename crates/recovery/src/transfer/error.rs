@@ -132,7 +132,7 @@ pub enum Error {
     StoppedBeforeComparison,
     #[error("the source no longer has the changes")]
     ChangesCollected,
-    #[error("TiKV's raw data cannot be followed; stop its writers, and use `ferrite ctl migrate`")]
+    #[error("TiKV's raw data cannot be followed; stop its writers, and use `ferrite ctl data migrate`")]
     RawTikvSource,
     #[error("stopped before the grants were copied; repeat the command to resume")]
     StoppedBeforeGrants,

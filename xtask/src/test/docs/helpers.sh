@@ -66,7 +66,7 @@ start_cluster() {
   for n in 1 2 3; do _spawn_node "$n" "${_cluster_flags[@]}"; done
   for n in 1 2 3; do _await_node "$n"; done
   export FERRITE_PD_ADDR=127.0.0.1:2379,127.0.0.2:2379,127.0.0.3:2379
-  retry ferrite ctl rule check --strict
+  retry ferrite ctl placement rule check --strict
 }
 
 # restart_node N...: starts stopped nodes of start_cluster again.

@@ -77,7 +77,7 @@ async fn a_new_tenant_connects_with_its_profile() {
     assert_eq!(ctl_as("shop", &dir, "get --txn greeting", 0), "hello\n");
     assert!(ctl_as("shop", &dir, "put greeting bye", 2).contains("permission denied"));
 
-    ferrite(&dir, "ctl certificates --dir other/certificates admin", 0);
+    ferrite(&dir, "ctl security certificates --dir other/certificates admin", 0);
     for (line, reason) in [("node", "choose another name"), ("bank --dir other", "another CA")] {
         assert!(ctl_as("admin", &dir, &format!("tenant create {line}"), 2).contains(reason));
     }
@@ -126,7 +126,7 @@ fn a_node_keeps_its_certificate_and_must_not_stop_while_a_file_is_wrong() {
         fs::write(&path, right).unwrap();
     }
 
-    ferrite(&dir, "ctl certificates --dir other node", 0);
+    ferrite(&dir, "ctl security certificates --dir other node", 0);
     let status = || {
         let mut status = Command::new(test_cluster::ferrite());
         let output = status
@@ -157,7 +157,7 @@ fn a_node_keeps_its_certificate_and_must_not_stop_while_a_file_is_wrong() {
         "{}",
         cluster.logs()
     );
-    ferrite(&dir, "ctl certificates node", 0);
+    ferrite(&dir, "ctl security certificates node", 0);
     cluster
         .wait_until("the file is no reason", || !reasons().contains("node.pem"))
         .unwrap();
@@ -209,7 +209,7 @@ fn a_tenant_gets_no_access_by_accident() {
 #[test]
 fn no_output_has_a_key_that_was_given_in_place_of_a_path() {
     let dir = TempDir::new().unwrap();
-    ferrite(&dir, "ctl certificates a", 0);
+    ferrite(&dir, "ctl security certificates a", 0);
     let key = fs::read_to_string(dir.path().join("certificates/a.key")).unwrap();
     for (file, option) in [
         ("path", "security.key-path"),
@@ -223,7 +223,7 @@ fn no_output_has_a_key_that_was_given_in_place_of_a_path() {
         ("FERRITE_KEY_PATH", "ctl get --help", 0),
         ("FERRITE_PD_ADDR", "ctl status", 2),
         ("FERRITE_CONFIG", "server --check-config", 2),
-        ("UNUSED", "ctl --key-path KEY tso", 2),
+        ("UNUSED", "ctl --key-path KEY debug tso", 2),
         ("UNUSED", "server --print-config --key-path=KEY", 2),
         ("UNUSED", "server --print-config --config path", 2),
         ("UNUSED", "server --check-config --config type", 1),
@@ -267,7 +267,7 @@ fn the_agent_takes_only_a_renewal_that_the_cluster_accepts() {
         fs::write(file.with_extension("next"), texts.concat()).unwrap();
         fs::rename(file.with_extension("next"), &file).unwrap();
     };
-    ferrite(&dir, "ctl certificates stranger", 0);
+    ferrite(&dir, "ctl security certificates stranger", 0);
     renew_as("admin");
     let config = format!(
         "ca-path = {file:?}\ncert-path = {file:?}\nkey-path = {file:?}\n[[destinations]]\nname = 'here'\nurl = {:?}",

@@ -1,4 +1,4 @@
-//! `ferrite ctl import`, `export` and `migrate`.
+//! `ferrite ctl data import`, `export` and `migrate`.
 
 use std::io::Write;
 use std::process::{Command, Output, Stdio};

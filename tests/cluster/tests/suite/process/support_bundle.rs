@@ -1,4 +1,4 @@
-//! `ferrite ctl support-bundle` collects what it can reach, and leaves out user data.
+//! `ferrite ctl debug support-bundle` collects what it can reach, and leaves out user data.
 
 use std::path::Path;
 use std::process::Command;

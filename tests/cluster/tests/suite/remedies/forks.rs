@@ -170,7 +170,7 @@ fn regions_forked_with_writes_on_both_sides() -> Outcome {
         refused.status.code() == Some(1) && printed(&refused).contains("nothing was changed"),
         "{refused:?}"
     );
-    assert!(printed(&refused).contains(&format!("`ferrite ctl export --from-store {intact}`")));
+    assert!(printed(&refused).contains(&format!("`ferrite ctl data export --from-store {intact}`")));
     let [raw, txn] = ["raw.csv", "txn.csv"].map(|name| site.dir().join(name).display().to_string());
     site.ctl(&["export", "--from-store", &intact, &raw]);
     site.ctl(&["export", "--from-store", &intact, "--txn", &txn]);

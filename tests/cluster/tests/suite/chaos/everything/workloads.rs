@@ -31,7 +31,7 @@ impl Workload for Writes {
     }
 }
 
-/// Imports files with `ferrite ctl import`, and sometimes kills the command.
+/// Imports files with `ferrite ctl data import`, and sometimes kills the command.
 pub struct Imports([Table; 2]);
 
 impl Imports {
