@@ -10,6 +10,7 @@ info:
 
     A write has three outcomes. Status 200 means that it is committed. An `Error` with any code but `undetermined` means that it
     never takes effect. In every other case the outcome is unknown: after `undetermined`, a broken connection or a proxy's error.
+    To be able to learn the outcome in all these cases, send the write with a token from `token`.
 
     Unknown fields in a request are errors. Later releases may add fields, events and error codes to responses.
 servers:
@@ -145,6 +146,7 @@ paths:
                 ttl_ms: {$ref: "#/components/schemas/Ttl"}
                 expires_at_ms: {$ref: "#/components/schemas/Expiry"}
                 keep_ttl: {$ref: "#/components/schemas/KeepTtl"}
+                token: {$ref: "#/components/schemas/Token"}
       responses: &written
         "200": {$ref: "#/components/responses/Committed"}
         default: {$ref: "#/components/responses/Error"}
@@ -164,6 +166,7 @@ paths:
               required: [key]
               properties:
                 key: {$ref: "#/components/schemas/Bytes"}
+                token: {$ref: "#/components/schemas/Token"}
       responses: *written
   /apply:
     parameters: *parameters
@@ -184,6 +187,7 @@ paths:
               properties:
                 checks: {$ref: "#/components/schemas/Checks"}
                 mutations: {$ref: "#/components/schemas/Mutations"}
+                token: {$ref: "#/components/schemas/Token"}
       responses: *written
   /commit:
     parameters: *parameters
@@ -208,7 +212,40 @@ paths:
                 reads: {type: array, maxItems: 10000, items: {$ref: "#/components/schemas/Span"}}
                 checks: {$ref: "#/components/schemas/Checks"}
                 mutations: {$ref: "#/components/schemas/Mutations"}
+                token: {$ref: "#/components/schemas/Token"}
       responses: *written
+  /token:
+    parameters: *parameters
+    post:
+      operationId: token
+      summary: Get a commit token for a write that you are about to send
+      description: |
+        `key` is any key that the write changes. An unused token needs no cleanup. This requires cluster level 6.
+
+        To save this round trip, send the header `Ferrite-Next-Token: true` with the request before the write. A successful
+        response usually has a token in the same header. Replace its `*` with the key in hexadecimal.
+      requestBody:
+        required: true
+        content:
+          application/json:
+            example: {key: greeting}
+            schema:
+              type: object
+              additionalProperties: false
+              required: [key]
+              properties:
+                key: {$ref: "#/components/schemas/Bytes"}
+      responses:
+        "200":
+          description: No other request gets the same token.
+          content:
+            application/json:
+              schema:
+                type: object
+                required: [token]
+                properties:
+                  token: {$ref: "#/components/schemas/Token"}
+        default: {$ref: "#/components/responses/Error"}
   /outcome:
     parameters: *parameters
     post:
@@ -224,7 +261,7 @@ paths:
               additionalProperties: false
               required: [token]
               properties:
-                token: {type: string, description: From an `undetermined` error.}
+                token: {type: string, description: The write's own token or that of its `undetermined` error.}
       responses:
         "200":
           description: With `too_old`, garbage collection may have removed the record, so the outcome stays unknown.
@@ -365,19 +402,24 @@ components:
     ReadTimestamp:
       $ref: "#/components/schemas/Timestamp"
       description: The snapshot to read. The default is a new timestamp, which no other request gets.
+    Token:
+      description: From the operation `token`. It identifies one write for `outcome`, and must never be sent with a different one.
+      type: string
     Integer:
       description: A signed 64-bit integer. Beyond 2^53 - 1, it must be a string.
       oneOf:
-        - {type: integer, minimum: -9007199254740991, maximum: 9007199254740991}
+        - {type: integer, format: int64, minimum: -9007199254740991, maximum: 9007199254740991}
         - {type: string, pattern: "^-?[0-9]{1,19}$"}
     Ttl:
       description: The value expires this many milliseconds after its commit.
       type: integer
+      format: int64
       minimum: 1
       maximum: 68719476736000
     Expiry:
       description: When the value expires, in milliseconds since the Unix epoch.
       type: integer
+      format: int64
       minimum: 1
       maximum: 68719476736000
     KeepTtl:
@@ -391,7 +433,7 @@ components:
         key: {$ref: "#/components/schemas/Bytes"}
         value: {$ref: "#/components/schemas/Bytes"}
         commit_ts: {$ref: "#/components/schemas/Timestamp"}
-        expires_at_ms: {type: integer, description: Missing if the value never expires.}
+        expires_at_ms: {type: integer, format: int64, description: Missing if the value never expires.}
     Span:
       description: |
         One `key`, all keys with a `prefix`, or the keys from `start` up to but excluding `end`. A bound that is missing or empty
@@ -485,7 +527,7 @@ components:
         commit_ts: {$ref: "#/components/schemas/Timestamp"}
         start_ts: {$ref: "#/components/schemas/Timestamp", description: Identifies the transaction.}
         value_ts: {$ref: "#/components/schemas/Timestamp", description: When an initial value was committed.}
-        expires_at_ms: {type: integer}
+        expires_at_ms: {type: integer, format: int64}
         expired: {type: boolean, default: false, description: True for the delete that removes an expired value.}
     Error:
       type: object
@@ -511,6 +553,7 @@ components:
                 | `unavailable` | 503 | The node is busy, or the cluster could not serve the request in time |
                 | `undetermined` | 504 | The write may have been committed, or may still be |
             message: {type: string}
+            reason: {type: string, description: "The cluster's own error code, if it has one, such as `no_space`."}
             retryable: {type: boolean, description: True for `unavailable` and `conflict`.}
             field: {type: string, description: "The part of the request that is wrong, such as `mutations[2].ttl_ms`."}
             key: {$ref: "#/components/schemas/Bytes", description: The key of a conflict.}

@@ -376,10 +376,15 @@ impl Pd {
     }
 
     pub(crate) async fn timestamp_within(&self, call: &mut Call) -> Result<Ts, Error> {
+        self.timestamps_within(call, 1).await
+    }
+
+    /// Returns the first of `count` consecutive timestamps.
+    pub(crate) async fn timestamps_within(&self, call: &mut Call, count: u32) -> Result<Ts, Error> {
         loop {
             call.on_try();
             let counted = self.shared.jitter.counters.begin(Command::TSO);
-            let response = runtime::timeout(call.left(), self.tso.timestamp()).await;
+            let response = runtime::timeout(call.left(), self.tso.timestamps(count)).await;
             counted.end(match &response {
                 Ok(Ok(_)) => RequestOutcome::Ok,
                 Ok(Err(_)) => RequestOutcome::Failed,

@@ -22,8 +22,8 @@ use tonic::Status;
 pub trait Simulator: Send + Sync {
     /// Sends a request once. An error stands for a broken connection.
     fn send(&self, store: StoreId, request: StoreRequest) -> BoxFuture<'static, Result<StoreResponse, Status>>;
-    /// Asks PD once for a timestamp.
-    fn timestamp(&self) -> BoxFuture<'static, Result<Ts, Status>>;
+    /// Asks PD once for consecutive timestamps, and returns the first.
+    fn timestamps(&self, count: u32) -> BoxFuture<'static, Result<Ts, Status>>;
     /// Asks PD once for the region that contains `boundary`, and for its leader.
     fn region(&self, boundary: Bytes) -> BoxFuture<'static, Option<pdpb::Region>>;
     /// Returns PD's GC safe point.

@@ -49,17 +49,29 @@ impl Call {
     /// Returns the timestamp that the request names, or else a new one. A future one is no snapshot, because writes can still
     /// commit below it, and `commit` would take those as read.
     pub async fn read_ts(&self, named: Option<Ts>) -> Result<Ts, Failure> {
-        let newest = &self.session.newest_ts;
-        if let Some(past) = named.filter(|ts| ts.0 <= newest.load(Ordering::Relaxed)) {
-            return Ok(past);
+        match named {
+            Some(ts) => self.check_past(ts, "ts").await.map(|()| ts),
+            None => self.now().await,
         }
+    }
+
+    /// Fails if PD has not yet issued the timestamp in `field`.
+    pub async fn check_past(&self, ts: Ts, field: &str) -> Result<(), Failure> {
+        if ts.0 <= self.session.newest_ts.load(Ordering::Relaxed) {
+            return Ok(());
+        }
+        let now = self.now().await?;
+        if ts > now {
+            let message = format!("{ts} is after the current timestamp, {now}: use one from a response of this cluster");
+            return Err(Failure::new(Code::Refused, message).in_field(field));
+        }
+        Ok(())
+    }
+
+    async fn now(&self) -> Result<Ts, Failure> {
         let now = self.client().timestamp().await?;
-        newest.fetch_max(now.0, Ordering::Relaxed);
-        if let Some(future) = named.filter(|ts| *ts > now) {
-            let message = format!("{future} is after the current timestamp, {now}: use one from a response of this cluster");
-            return Err(Failure::new(Code::Refused, message).in_field("ts"));
-        }
-        Ok(named.unwrap_or(now))
+        self.session.newest_ts.fetch_max(now.0, Ordering::Relaxed);
+        Ok(now)
     }
 
     /// Counts a response until it is sent. Returns its size instead if there is no memory for it.

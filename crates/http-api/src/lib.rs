@@ -26,6 +26,7 @@ mod request;
 mod response;
 mod route;
 mod sessions;
+mod tokens;
 mod watch;
 mod writes;
 

@@ -27,14 +27,15 @@ const DIGITS_MAX: usize = 19;
 pub type Parser = fn(&mut Fields) -> Result<Operation, Failure>;
 
 /// By the last segment of their path.
-pub const PARSERS: [(&str, Parser); 10] = [
+pub const PARSERS: [(&str, Parser); 11] = [
     ("get", get),
     ("batch-get", batch_get),
     ("scan", scan),
-    ("put", |fields| put(fields).map(unconditional)),
-    ("delete", |fields| delete(fields).map(unconditional)),
+    ("put", |fields| unconditional(put(fields)?, fields)),
+    ("delete", |fields| unconditional(delete(fields)?, fields)),
     ("apply", |fields| write(fields, None)),
     ("commit", commit),
+    ("token", |fields| fields.required("key", key).map(Operation::Token)),
     ("outcome", |fields| fields.required("token", token).map(Operation::Outcome)),
     ("timestamp", |_| Ok(Operation::Timestamp)),
     ("watch", watch),
@@ -53,6 +54,7 @@ pub enum Operation {
     BatchGet { keys: Vec<Bytes>, ts: Option<Ts> },
     Scan(Scan),
     Write(Write),
+    Token(Bytes),
     Outcome(CommitToken),
     Timestamp,
     Watch(KeyRange, WatchOptions),
@@ -71,6 +73,7 @@ pub struct Write {
     pub reads: Option<(Ts, Vec<KeyRange>)>,
     pub checks: Vec<Check>,
     pub mutations: Vec<Mutation>,
+    pub token: Option<CommitToken>,
 }
 
 impl Parameters {
@@ -157,14 +160,16 @@ fn write(fields: &mut Fields, reads: Option<(Ts, Vec<KeyRange>)>) -> Result<Oper
         reads,
         checks: checks.unwrap_or_default(),
         mutations: mutations.unwrap_or_default(),
+        token: fields.optional("token", token)?,
     }))
 }
 
-fn unconditional(mutation: Mutation) -> Operation {
-    Operation::Write(Write {
+fn unconditional(mutation: Mutation, fields: &mut Fields) -> Result<Operation, Failure> {
+    Ok(Operation::Write(Write {
         mutations: vec![mutation],
+        token: fields.optional("token", token)?,
         ..Write::default()
-    })
+    }))
 }
 
 /// Like the functions below, this takes one of the alternatives. Any other is left over, and rejected.
@@ -288,7 +293,7 @@ fn timestamp(json: Json) -> Result<Ts, Failure> {
 
 fn token(json: Json) -> Result<CommitToken, Failure> {
     let token = text(json)?.parse();
-    token.map_err(|_| Failure::invalid("expected the whole token of an undetermined error"))
+    token.map_err(|_| Failure::invalid("expected a whole token, from the operation `token` or from an undetermined error"))
 }
 
 fn integer(json: Json) -> Result<i64, Failure> {

@@ -15,7 +15,7 @@ use crate::call::{Call, by_size};
 use crate::failure::{Code, Failure};
 use crate::request::{self, Operation, Parameters};
 use crate::sessions::Sessions;
-use crate::{metrics, reads, watch, writes};
+use crate::{metrics, reads, tokens, watch, writes};
 
 const PREFIX: &str = "/kv/v1/";
 const DESCRIPTION_NAME: &str = "openapi.yaml";
@@ -50,7 +50,6 @@ pub async fn handle(State(shared): State<Arc<Shared>>, request: Request) -> Resp
     response
 }
 
-/// The rare paths are boxed, because a future is as large as its largest branch.
 async fn run(shared: &Shared, head: &Parts, upload: &mut Upload, parser: request::Parser) -> Result<Response, Failure> {
     check_head(head)?;
     let Parameters { keyspace, timeout } = Parameters::parse(head.uri.query().unwrap_or_default())?;
@@ -65,13 +64,24 @@ async fn run(shared: &Shared, head: &Parts, upload: &mut Upload, parser: request
         ));
     }
     let call = Call::begin(session, timeout, memory).await?;
+    let next_token_for = head.headers.contains_key(tokens::NEXT_HEADER).then(|| call.session.clone());
+    let mut response = dispatch(shared, head, call, operation).await?;
+    if let Some(session) = next_token_for {
+        Box::pin(tokens::add_next(&session, &mut response)).await;
+    }
+    Ok(response)
+}
+
+/// The rare paths are boxed, because a future is as large as its largest branch.
+async fn dispatch(shared: &Shared, head: &Parts, call: Call, operation: Operation) -> Result<Response, Failure> {
     match operation {
         Operation::Timestamp => reads::timestamp(&call).await,
         Operation::Get { key, ts } => reads::get(&call, key, ts).await,
         Operation::BatchGet { keys, ts } => Box::pin(reads::batch_get(&call, keys, ts)).await,
         Operation::Scan(scan) => Box::pin(reads::scan(&call, scan)).await,
         Operation::Write(write) => writes::write(call, write).await,
-        Operation::Outcome(token) => Box::pin(writes::outcome(&call, token)).await,
+        Operation::Token(key) => Box::pin(tokens::issue(&call, key)).await,
+        Operation::Outcome(token) => Box::pin(tokens::outcome(&call, token)).await,
         Operation::Watch(range, mut options) => {
             if let Some(id) = head.headers.get("last-event-id") {
                 let after = request::parse_ts(id.to_str().unwrap_or_default());

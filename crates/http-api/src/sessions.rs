@@ -42,7 +42,7 @@ struct Cached {
 pub struct Session {
     /// The same for all sessions of a certificate, or without one, of an IP address.
     pub shares: Arc<Budgets<Share>>,
-    /// The greatest timestamp that its reads have got from PD.
+    /// The greatest timestamp that it has got from PD.
     pub newest_ts: AtomicU64,
     pipes: Pipes,
     api: Api,

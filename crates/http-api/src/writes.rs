@@ -1,7 +1,7 @@
-//! The operations that write, and the one that settles an unknown outcome.
+//! The operations that write.
 
 use axum::response::Response;
-use client::{Applied, CommitToken, Outcome};
+use client::Applied;
 use serde_json::json;
 
 use crate::call::{Call, by_size};
@@ -20,21 +20,19 @@ pub async fn write(call: Call, write: Write) -> Result<Response, Failure> {
     })?
 }
 
-pub async fn outcome(call: &Call, token: CommitToken) -> Result<Response, Failure> {
-    Ok(response::small(&match call.client().outcome(&token).await? {
-        Outcome::Committed(commit_ts) => json!({ "outcome": "committed", "commit_ts": Digits(commit_ts.0) }),
-        Outcome::RolledBack => json!({ "outcome": "rolled_back" }),
-        Outcome::TooOld => json!({ "outcome": "too_old" }),
-    }))
-}
-
 async fn run(call: Call, write: Write) -> Result<Response, Failure> {
-    let client = call.client();
-    let applied = match write.reads {
-        None => client.apply(write.checks, write.mutations).await,
-        Some((ts, reads)) => Box::pin(client.apply_after_reads(ts, reads, write.checks, write.mutations)).await,
-    };
-    match applied.map_err(Failure::of_write)? {
+    let token = write.token.as_ref();
+    let reads = write
+        .reads
+        .filter(|(_, ranges)| !ranges.is_empty() && !write.mutations.is_empty());
+    if let Some(token) = token {
+        call.check_past(token.start_ts(), "token").await?;
+    }
+    if let Some((ts, _)) = &reads {
+        call.check_past(*ts, "ts").await?;
+    }
+    let applied = call.client().apply_with(write.checks, write.mutations, reads, token).await;
+    match applied.map_err(|error| Failure::of_write(error).with_callers_token(token))? {
         // Nothing may fail from here on, so this response takes no budget. It is about as large as its request.
         Applied::Committed { commit_ts, counters } => {
             let counters = Vec::from_iter(counters.into_iter().map(Digits));

@@ -18,15 +18,25 @@ pub struct CommitToken {
     pub(crate) start_ts: Ts,
     /// In wire form.
     pub(crate) primary: Bytes,
+    /// The same key in user form, if the token was issued before its write, and so has several timestamps.
+    pub(crate) reserved_for: Option<Bytes>,
 }
 
 /// The version of the text form.
 const TOKEN_PREFIX: &str = "t1";
+/// That of a reserved token. Its user key follows, outside the checksum, so that a caller can fill it in.
+const RESERVED_PREFIX: &str = "t2";
 
 impl CommitToken {
     /// Returns the transaction's start timestamp.
     pub fn start_ts(&self) -> Ts {
         self.start_ts
+    }
+
+    /// For Ferrite's HTTP API: returns the text of a reserved token with `*` in place of its key.
+    #[doc(hidden)]
+    pub fn template(&self) -> String {
+        format!("{RESERVED_PREFIX}-*-{}", self.checked_fields())
     }
 
     /// Returns the cause of an error after [`Outcome::TooOld`](crate::Outcome::TooOld).
@@ -37,25 +47,39 @@ impl CommitToken {
     }
 
     fn parse(text: &str) -> Option<CommitToken> {
-        let fields: Vec<&str> = text.splitn(5, '-').collect();
-        let [TOKEN_PREFIX, cluster_id, start_ts, primary, checksum] = fields[..] else {
+        let (reserved_for, checked) = match text.split_once('-')? {
+            (TOKEN_PREFIX, rest) => (None, rest),
+            (RESERVED_PREFIX, rest) => {
+                let (key, rest) = rest.split_once('-')?;
+                (Some(unhex(key)?), rest)
+            }
+            _ => return None,
+        };
+        let fields: Vec<&str> = checked.splitn(4, '-').collect();
+        let [cluster_id, start_ts, key, _checksum] = fields[..] else {
             return None;
         };
-        let byte = |at: usize| u8::from_str_radix(primary.get(at..at + 2)?, 16).ok();
-        let primary: Option<Vec<u8>> = (0..primary.len()).step_by(2).map(byte).collect();
         let token = CommitToken {
             cluster_id: cluster_id.parse().ok()?,
             start_ts: Ts(start_ts.parse().ok()?),
-            primary: primary?.into(),
+            primary: [unhex(key)?, reserved_for.clone().unwrap_or_default()].concat().into(),
+            reserved_for: reserved_for.map(Bytes::from),
         };
-        (checksum == hex(&token.checksum())).then_some(token)
+        checked.eq_ignore_ascii_case(&token.checked_fields()).then_some(token)
     }
 
-    /// A damaged token would name a transaction that never existed, which counts as rolled back.
-    fn checksum(&self) -> [u8; 4] {
-        let fields: [&[u8]; 3] = [&self.cluster_id.to_be_bytes(), &self.start_ts.0.to_be_bytes(), &self.primary];
+    /// They end with a checksum, because a damaged token would name a transaction that never existed, which counts as rolled back.
+    fn checked_fields(&self) -> String {
+        let key = &self.primary[..self.primary.len() - self.reserved_for.as_ref().map_or(0, Bytes::len)];
+        let fields: [&[u8]; 3] = [&self.cluster_id.to_be_bytes(), &self.start_ts.0.to_be_bytes(), key];
         let digest = ring::digest::digest(&ring::digest::SHA256, &fields.concat());
-        std::array::from_fn(|at| digest.as_ref()[at])
+        format!(
+            "{}-{}-{}-{}",
+            self.cluster_id,
+            self.start_ts.0,
+            hex(key),
+            hex(&digest.as_ref()[..4])
+        )
     }
 }
 
@@ -63,14 +87,17 @@ fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
+fn unhex(digits: &str) -> Option<Vec<u8>> {
+    let byte = |at: usize| u8::from_str_radix(digits.get(at..at + 2)?, 16).ok();
+    (0..digits.len()).step_by(2).map(byte).collect()
+}
+
 impl fmt::Display for CommitToken {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (primary, checksum) = (hex(&self.primary), hex(&self.checksum()));
-        write!(
-            f,
-            "{TOKEN_PREFIX}-{}-{}-{primary}-{checksum}",
-            self.cluster_id, self.start_ts.0
-        )
+        match &self.reserved_for {
+            None => write!(f, "{TOKEN_PREFIX}-{}", self.checked_fields()),
+            Some(key) => write!(f, "{RESERVED_PREFIX}-{}-{}", hex(key), self.checked_fields()),
+        }
     }
 }
 
@@ -94,6 +121,7 @@ mod tests {
             cluster_id: 7,
             start_ts: Ts(450),
             primary: Bytes::from_static(primary),
+            reserved_for: None,
         }
     }
 
@@ -102,6 +130,22 @@ mod tests {
         assert!(token(b"k\xff").to_string().starts_with("t1-7-450-6bff-"));
         for token in [token(b"k\xff"), token(b"")] {
             assert_eq!(token.to_string().parse::<CommitToken>().expect("well-formed"), token);
+        }
+    }
+
+    #[test]
+    fn a_caller_can_fill_in_the_key_of_a_reserved_token() {
+        let reserved = |primary: &'static [u8]| CommitToken {
+            reserved_for: Some(Bytes::from_static(&primary[4..])),
+            ..token(primary)
+        };
+        let (template, whole) = (reserved(b"x001").template(), reserved(b"x001k\xff"));
+        let text = template.replace('*', "6bff");
+        assert!(text.starts_with("t2-6bff-7-450-78303031-"), "{text}");
+        assert_eq!(text, whole.to_string());
+        assert_eq!(text.parse::<CommitToken>().expect("well-formed"), whole);
+        for bad in (0..text.len()).map(|len| &text[..len]).chain([template.as_str()]) {
+            assert!(bad.parse::<CommitToken>().is_err(), "{bad}");
         }
     }
 

@@ -26,7 +26,8 @@ const RESPONSE_TIME_MAX: Duration = Duration::from_secs(2);
 /// That time doubles with each consecutive timeout, up to this. A PD with slow disks needs up to two commits for a timestamp.
 const SLOW_RESPONSE_TIME_MAX: Duration = Duration::from_secs(16);
 
-type Waiter = oneshot::Sender<Result<Ts, Error>>;
+/// A number of timestamps, and who gets the first of them.
+type Waiter = (u32, oneshot::Sender<Result<Ts, Error>>);
 
 /// A handle to the task that owns the stream. The task ends when the last handle is dropped.
 #[derive(Clone)]
@@ -39,15 +40,15 @@ impl Tso {
         Tso(sender)
     }
 
-    /// Requests a timestamp once. Fails if the stream breaks.
-    pub async fn timestamp(&self) -> Result<Ts, Error> {
+    /// Requests a few consecutive timestamps once, and returns the first. Fails if the stream breaks.
+    pub async fn timestamps(&self, count: u32) -> Result<Ts, Error> {
         if let Some(simulator) = simulator::current() {
-            let ts = simulator.timestamp().await;
+            let ts = simulator.timestamps(count).await;
             return ts.map_err(|status| Error::rpc("placement driver", status));
         }
         let gone = || Error::rpc("placement driver", Status::unavailable("the runtime is shutting down"));
         let (waiter, response) = oneshot::channel();
-        self.0.send(waiter).await.map_err(|_| gone())?;
+        self.0.send((count, waiter)).await.map_err(|_| gone())?;
         response.await.unwrap_or_else(|_| Err(gone()))
     }
 }
@@ -75,12 +76,13 @@ async fn serve(pd: Arc<Shared>, mut waiters: mpsc::Receiver<Waiter>) {
         }
         is_busy = batch.len() > 1;
         // Skip callers that were cancelled.
-        batch.retain(|waiter| !waiter.is_closed());
+        batch.retain(|(_, waiter)| !waiter.is_closed());
         if batch.is_empty() {
             continue;
         }
         let link = pd.link();
-        let response = pd.wait_while_leading(&link, ask(&pd, &link, &mut stream, batch.len() as u32));
+        let total: u32 = batch.iter().map(|(count, _)| count).sum();
+        let response = pd.wait_while_leading(&link, ask(&pd, &link, &mut stream, total));
         let outcome = runtime::timeout(timeout, response).await;
         timeout = match outcome {
             Ok(_) => RESPONSE_TIME_MAX,
@@ -88,11 +90,11 @@ async fn serve(pd: Arc<Shared>, mut waiters: mpsc::Receiver<Waiter>) {
         };
         match outcome {
             Ok(Ok(last)) => {
-                let first = last.0 + 1 - batch.len() as u64;
-                batch
-                    .drain(..)
-                    .zip(first..)
-                    .for_each(|(waiter, ts)| drop(waiter.send(Ok(Ts(ts)))));
+                let mut first = last.0 + 1 - u64::from(total);
+                for (count, waiter) in batch.drain(..) {
+                    drop(waiter.send(Ok(Ts(first))));
+                    first += u64::from(count);
+                }
             }
             failed => {
                 stream = None;
@@ -100,7 +102,7 @@ async fn serve(pd: Arc<Shared>, mut waiters: mpsc::Receiver<Waiter>) {
                     Ok(Err(status)) => status,
                     _ => Status::deadline_exceeded("timed out waiting for a timestamp"),
                 };
-                for waiter in batch.drain(..) {
+                for (_, waiter) in batch.drain(..) {
                     drop(waiter.send(Err(Error::rpc(&link.url, status.clone()))));
                 }
                 pd.look_for_leader(&link, RESPONSE_TIME_MAX).await;

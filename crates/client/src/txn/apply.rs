@@ -2,22 +2,26 @@
 //!
 //! A batch has three ways to run, with the same meaning ([`base::apply`]). If one region has all its keys, the store evaluates it
 //! (`in_store`). If it has a counter, that counter's store evaluates a part, and decides the outcome (`hot_counter`). Otherwise the
-//! client evaluates it, in a transaction that locks the mutated keys (`in_transaction`). That can also depend on earlier reads
-//! (`after_reads`).
+//! client evaluates it, in a transaction that locks the mutated keys (`in_transaction`). A batch can depend on earlier reads
+//! (`after_reads`). Each way can take its start timestamps from a commit token that the caller already has (`reserved`).
 
 mod after_reads;
 mod batch;
 mod hot_counter;
 mod in_store;
 mod in_transaction;
+mod reserved;
 
 use base::apply::CounterError;
 use base::{ClusterLevel, Ts};
 
+use self::after_reads::EarlierReads;
 use self::batch::Batch;
 pub use self::batch::{Check, Mutation};
+use self::reserved::Starts;
 use super::{Entry, Isolation, TxnClient};
-use crate::Error;
+use crate::call::Call;
+use crate::{CommitToken, Error, KeyRange};
 
 /// The result of [`TxnClient::apply`].
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -52,35 +56,73 @@ impl TxnClient {
     /// applies. A counter that is not numeric or would overflow gives [`Error::Refused`] with
     /// [`AbortKind::NotNumeric`](crate::AbortKind::NotNumeric) or [`AbortKind::Overflow`](crate::AbortKind::Overflow).
     pub async fn apply(&self, checks: Vec<Check>, mutations: Vec<Mutation>) -> Result<Applied, Error> {
+        self.apply_with(checks, mutations, None, None).await
+    }
+
+    /// For Ferrite's HTTP API: like [`TxnClient::apply`], with two additions.
+    ///
+    /// It fails with [`Error::WriteConflict`] unless the ranges of `reads` hold the same at the commit timestamp as at theirs,
+    /// which must be in the past. A failed check takes precedence. Without mutations, the ranges do not matter.
+    ///
+    /// At most one call commits with a `token` from [`TxnClient::reserve_token`], and [`TxnClient::outcome`] settles all of them.
+    #[doc(hidden)]
+    pub async fn apply_with(
+        &self,
+        checks: Vec<Check>,
+        mutations: Vec<Mutation>,
+        reads: Option<(Ts, Vec<KeyRange>)>,
+        token: Option<&CommitToken>,
+    ) -> Result<Applied, Error> {
         let (core, mut call) = (&self.core, self.call());
         let batch = Batch::new(checks, mutations)?;
-        if batch.mutations.is_empty() {
+        if let Some(token) = token {
+            core.check_token(token)?;
+            batch.position_of(token)?;
+        }
+        let Some(requirement) = batch.mutations.iter().map(|mutation| mutation.ttl.requirement()).max() else {
             return Box::pin(self.check_only(&mut call, &batch)).await;
-        }
-        if let Some(requirement) = batch.mutations.iter().map(|mutation| mutation.ttl.requirement()).max() {
-            core.require(&mut call, requirement).await?;
-        }
-        let (is_small, level) = (batch.fits_one_request(), batch.level_in_store());
-        if is_small
-            && core.level(&mut call, level).await? >= level
-            && let Some(applied) = core.apply_in_store(&mut call, &batch).await?
-        {
-            return Ok(applied);
-        }
-        let client = TxnClient {
-            isolation: Isolation::Snapshot,
-            ..self.clone()
         };
-        let has_counter = is_small && !batch.counter_keys().is_empty();
+        core.require(&mut call, requirement).await?;
+        let earlier = match reads.filter(|(_, ranges)| !ranges.is_empty()) {
+            Some((ts, ranges)) => Some(Box::pin(self.repeat_reads(&mut call, &batch, ts, ranges)).await?),
+            None => None,
+        };
+        let in_store = match &earlier {
+            Some(earlier) => Box::pin(earlier.apply_in_store(core, &mut call, &batch, token)).await?,
+            None => core.apply_in_store(&mut call, &batch, token).await?,
+        };
+        match in_store {
+            Some(applied) => Ok(applied),
+            None => Box::pin(self.apply_with_locks(&mut call, &batch, earlier, token)).await,
+        }
+    }
+
+    /// Runs a batch that no single request has applied.
+    async fn apply_with_locks(
+        &self,
+        call: &mut Call,
+        batch: &Batch,
+        earlier: Option<EarlierReads>,
+        token: Option<&CommitToken>,
+    ) -> Result<Applied, Error> {
+        let (core, client) = (&self.core, self.with_isolation(Isolation::Snapshot));
+        let mut starts = match token {
+            None => Starts::FromPd,
+            Some(token) => match core.claim(call, token).await? {
+                Some(claimed) => claimed,
+                None => return core.result_of_other_request(call, batch, token).await,
+            },
+        };
+        let has_counter = earlier.is_none() && batch.fits_one_request() && !batch.counter_keys().is_empty();
         let is_upgraded = (has_counter || !batch.only_checked().is_empty())
-            && core.level(&mut call, ClusterLevel::V0_5).await? >= ClusterLevel::V0_5;
+            && core.level(call, ClusterLevel::V0_5).await? >= ClusterLevel::V0_5;
         if has_counter
             && is_upgraded
-            && let Some(applied) = Box::pin(client.apply_with_hot_counter(&mut call, &batch)).await?
+            && let Some(applied) = Box::pin(client.apply_with_hot_counter(call, batch, &mut starts)).await?
         {
             return Ok(applied);
         }
-        Box::pin(client.apply_in_transaction(&batch, call.left(), is_upgraded, None)).await
+        Box::pin(client.apply_in_transaction(batch, call.left(), is_upgraded, earlier, starts)).await
     }
 }
 

@@ -59,7 +59,24 @@ impl TxnClient {
     ///
     /// A tenant that may only read the token's key gets [`Error::Refused`] if the transaction has no lock or record there.
     pub async fn outcome(&self, token: &CommitToken) -> Result<Outcome, Error> {
-        let router = &self.core.router;
+        self.core.check_token(token)?;
+        self.core.settle_token(&mut self.call(), token).await
+    }
+}
+
+impl Core {
+    pub(super) fn token(&self, start_ts: Ts, primary: Bytes) -> CommitToken {
+        CommitToken {
+            cluster_id: self.router.pd.cluster_id(),
+            start_ts,
+            primary,
+            reserved_for: None,
+        }
+    }
+
+    /// Fails unless the token belongs to the client's cluster and keyspace.
+    pub(super) fn check_token(&self, token: &CommitToken) -> Result<(), Error> {
+        let router = &self.router;
         if token.cluster_id != router.pd.cluster_id() {
             return Err(Error::WrongCluster {
                 address: router.pd.leader_url(),
@@ -71,17 +88,7 @@ impl TxnClient {
             let message = "the commit token belongs to another keyspace: use a client of that keyspace".into();
             return Err(Error::Refused { message });
         }
-        self.core.settle(&mut self.call(), token, &[]).await
-    }
-}
-
-impl Core {
-    pub(super) fn token(&self, start_ts: Ts, primary: Bytes) -> CommitToken {
-        CommitToken {
-            cluster_id: self.router.pd.cluster_id(),
-            start_ts,
-            primary,
-        }
+        Ok(())
     }
 
     /// Decides the outcome, and releases the transaction's locks in the background. `keys` are those that the caller knows.
@@ -142,7 +149,7 @@ impl Core {
     }
 
     /// Returns true if `keys` still have all their records above `ts`.
-    async fn has_history(self: &Arc<Self>, call: &mut Call, ts: Ts, keys: BTreeSet<Bytes>) -> Result<bool, Error> {
+    pub(super) async fn has_history(self: &Arc<Self>, call: &mut Call, ts: Ts, keys: BTreeSet<Bytes>) -> Result<bool, Error> {
         // A new leader may not know yet how far its predecessor has collected, so the read alone is not enough.
         let safe_point = runtime::timeout(call.left(), Box::pin(self.router.pd.safe_point_of(&self.router.form))).await;
         if ts < safe_point.map_err(|_| call.deadline_error(None))?? {

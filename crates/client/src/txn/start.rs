@@ -17,13 +17,15 @@ use crate::scan::{Cursor, Pages};
 pub(crate) struct Start {
     core: Arc<Core>,
     deadline: Duration,
+    /// An earlier timestamp to use instead of a new one. The snapshot is still a new one.
+    pub reserved: Option<Ts>,
     begun: Arc<OnceLock<Begun>>,
 }
 
 /// The state of a transaction that has a start timestamp.
 pub(crate) struct Begun {
     pub start_ts: Ts,
-    /// At `start_ts`, except after [`Start::reading_at`].
+    /// At `start_ts`, except with [`Start::reserved`] or after [`Start::reading_at`].
     pub snapshot: Snapshot,
     /// The time of the timestamp request. Lock TTLs count from it.
     pub at: MonoTime,
@@ -34,6 +36,7 @@ impl Start {
         Start {
             core,
             deadline,
+            reserved: None,
             begun: Arc::default(),
         }
     }
@@ -61,8 +64,10 @@ impl Start {
         // Hold no lock across the await, because a caller that stops polling would block the others. The first response wins.
         let at = runtime::now();
         let ts = self.core.router.pd.timestamp_within(call).await?;
+        let start_ts = self.reserved.unwrap_or(ts);
+        let at = at - Duration::from_millis(ts.physical_ms().saturating_sub(start_ts.physical_ms()));
         Ok(self.begun.get_or_init(|| Begun {
-            start_ts: ts,
+            start_ts,
             snapshot: Snapshot::new(self.core.clone(), ts, self.deadline),
             at,
         }))

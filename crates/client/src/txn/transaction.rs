@@ -306,7 +306,7 @@ impl Transaction {
         let begun = self.start.take(&mut call).await?;
         let start_ts = begun.start_ts;
         if is_fresh {
-            self.locks.for_update_ts = start_ts;
+            self.locks.for_update_ts = begun.snapshot.ts();
         }
         let attempt = Attempt {
             core: &self.core,

@@ -189,7 +189,7 @@ impl Worker {
         sleep(self.job.pause).await;
         let mutations = intent.writes.iter().map(mutation).collect();
         self.progress.lock().intent = intent;
-        let applied = self.client.apply_after_reads(ts, ranges, Vec::new(), mutations).await;
+        let applied = self.client.apply_with(Vec::new(), mutations, Some((ts, ranges)), None).await;
         applied.map(ending_of)
     }
 

@@ -132,10 +132,10 @@ impl Simulator for Link {
         response.boxed()
     }
 
-    fn timestamp(&self) -> BoxFuture<'static, Result<Ts, Status>> {
-        let response = self.ask(Node::Pd, PD_TIMEOUT, |id| Message::AskTimestamp { id });
-        let ts = response.map(|message| match message {
-            Some(Message::Timestamp { ts, .. }) => Ok(ts),
+    fn timestamps(&self, count: u32) -> BoxFuture<'static, Result<Ts, Status>> {
+        let response = self.ask(Node::Pd, PD_TIMEOUT, |id| Message::AskTimestamps { id, count });
+        let ts = response.map(move |message| match message {
+            Some(Message::Timestamp { ts: last, .. }) => Ok(Ts(last.0 + 1 - u64::from(count))),
             _ => Err(Status::unavailable("the connection broke")),
         });
         ts.boxed()

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use super::counter_error;
 use crate::route::{PART_BYTES_MAX, PART_ITEMS_MAX};
 use crate::txn::transaction::writes::{check_ttl, ttl_of};
-use crate::{Entry, Error, ExactEntry};
+use crate::{CommitToken, Entry, Error, ExactEntry};
 
 /// A condition on one key, for [`TxnClient::apply`](crate::TxnClient::apply) and [`Transaction::guard`](crate::Transaction::guard).
 /// An expired key is absent.
@@ -218,6 +218,14 @@ impl Batch {
 
     pub fn mutated_keys(&self) -> Vec<&Bytes> {
         self.mutations.iter().map(|mutation| &mutation.key).collect()
+    }
+
+    /// Returns the position of the mutation for which `token` was reserved.
+    pub fn position_of(&self, token: &CommitToken) -> Result<usize, Error> {
+        let has_key = |mutation: &Mutation| token.reserved_for.as_ref() == Some(&mutation.key);
+        self.mutations.iter().position(has_key).ok_or_else(|| Error::Refused {
+            message: "the commit token was not issued for a key that this write changes: get a new token for one of them".into(),
+        })
     }
 
     /// Returns the checks of the keys that are not mutated.

@@ -27,6 +27,7 @@ use super::Applied;
 use super::batch::{Batch, Verdict};
 use super::in_store::{Patience, Sent, request_of};
 use super::in_transaction::buffer;
+use super::reserved::Starts;
 use crate::call::Call;
 use crate::retry::Cause;
 use crate::txn::background::{CLEAN_UP, SpawnOnDrop};
@@ -35,11 +36,13 @@ use crate::txn::lease::is_guard;
 use crate::txn::locks::FAIR_KEYS_MAX;
 use crate::txn::plan::Plan;
 use crate::txn::resolve::Purpose;
-use crate::txn::{Core, Entry, TxnClient, TxnOptions};
+use crate::txn::{Core, Entry, Transaction, TxnClient, TxnOptions};
 use crate::{AbortKind, Error, Hint};
 
 /// A batch locks the counter after this many transactions have held it or have rolled the batch back.
 const SETBACKS_MAX: usize = 8;
+/// It keeps this many timestamps of a commit token for that.
+const LOCKING_ATTEMPTS: u64 = 3;
 
 /// Some checks and mutations of a batch, with their positions in it.
 struct Part {
@@ -50,16 +53,23 @@ struct Part {
 
 impl TxnClient {
     /// Returns `None` if the batch has not applied and must lock its counter.
-    pub(super) async fn apply_with_hot_counter(&self, call: &mut Call, batch: &Batch) -> Result<Option<Applied>, Error> {
+    pub(super) async fn apply_with_hot_counter(
+        &self,
+        call: &mut Call,
+        batch: &Batch,
+        starts: &mut Starts,
+    ) -> Result<Option<Applied>, Error> {
         let (core, form) = (&self.core, &self.core.router.form);
         let counter = form.wire(batch.counter_keys()[0].clone());
         // `contended` has the keys of the counter's region that others have locked. They count as far.
         let (mut contended, mut setbacks, mut queues) = (BTreeSet::new(), BTreeSet::new(), false);
-        while setbacks.len() < SETBACKS_MAX {
+        while setbacks.len() < SETBACKS_MAX && starts.left() > LOCKING_ATTEMPTS {
             let region = core.router.region(call, &form.boundary(&counter)).await?;
             let is_near = |key: &Bytes| {
                 let key = form.wire(key.clone());
-                key == counter || (region.contains(&form.boundary(&key)) && !contended.contains(&key))
+                // The store looks for a rollback record only on the primary key of the near part.
+                let needs_prewrite = contended.contains(&key) || starts.is_settled_on(&key);
+                key == counter || (region.contains(&form.boundary(&key)) && !needs_prewrite)
             };
             let (near, far) = (Part::of(batch, is_near), Part::of(batch, |key| !is_near(key)));
             let (far_keys, checked) = (self.wire_keys(far.batch.keys()), far.batch.only_checked());
@@ -74,7 +84,15 @@ impl TxnClient {
             if queues && checked.iter().any(|check| is_guard(check)) {
                 break;
             }
-            match self.attempt(call, batch, &near, &far, queues && !far_keys.is_empty()).await {
+            let mut txn = self.begin(TxnOptions {
+                deadline: Some(call.left()),
+                ..TxnOptions::two_phase()
+            });
+            starts.assign(&mut txn)?;
+            match self
+                .attempt(call, txn, batch, &near, &far, queues && !far_keys.is_empty())
+                .await
+            {
                 Ok(Sent::Response(response)) => return core.applied(batch, response).map(Some),
                 Ok(Sent::Locked(lock)) if lock.key != counter => _ = contended.insert(lock.key),
                 Ok(Sent::Locked(lock)) if !far_keys.is_empty() => {
@@ -110,12 +128,16 @@ impl TxnClient {
     }
 
     /// Responds as a store with all keys would. With `queues`, it waits for pessimistic locks on the far keys before it reads.
-    async fn attempt(&self, call: &mut Call, batch: &Batch, near: &Part, far: &Part, queues: bool) -> Result<Sent, Error> {
+    async fn attempt(
+        &self,
+        call: &mut Call,
+        mut txn: Transaction,
+        batch: &Batch,
+        near: &Part,
+        far: &Part,
+        queues: bool,
+    ) -> Result<Sent, Error> {
         runtime::reach("batch_with_hot_counter");
-        let mut txn = self.begin(TxnOptions {
-            deadline: Some(call.left()),
-            ..TxnOptions::two_phase()
-        });
         txn.delegate_commit(self.core.router.form.wire(near.batch.mutations[0].key.clone()));
         if queues {
             // There is no primary lock that heartbeats could extend.

@@ -32,6 +32,10 @@ use crate::{AbortKind, CommitToken, Error, Hint};
 /// After this many backoffs for a lock, a batch queues for it in a transaction. They add up to a quarter of a second. With much
 /// less, the transactions of waiting batches would keep a hot key locked, and no batch would return to the fast way.
 const LOCK_WAITS_MAX: u32 = 8;
+const PATIENCE: Patience = Patience {
+    lock_waits: LOCK_WAITS_MAX,
+    settling: Duration::ZERO,
+};
 
 /// How a batch has ended under one start timestamp. Only with a response can it have applied.
 pub(super) enum Sent {
@@ -56,15 +60,23 @@ pub(super) struct Patience {
 
 impl Core {
     /// Returns `None` if the batch has not applied and needs a transaction.
-    pub(super) async fn apply_in_store(self: &Arc<Self>, call: &mut Call, batch: &Batch) -> Result<Option<Applied>, Error> {
+    pub(super) async fn apply_in_store(
+        self: &Arc<Self>,
+        call: &mut Call,
+        batch: &Batch,
+        token: Option<&CommitToken>,
+    ) -> Result<Option<Applied>, Error> {
+        let level = batch.level_in_store();
+        if !batch.fits_one_request() || self.level(call, level).await? < level {
+            return Ok(None);
+        }
+        if let Some(token) = token {
+            return Box::pin(self.apply_with_token(call, batch, token)).await;
+        }
         let (mut request, bounds) = request_of(&self.router.form, batch);
-        let patience = Patience {
-            lock_waits: LOCK_WAITS_MAX,
-            settling: Duration::ZERO,
-        };
         while self.region_of(call, &bounds).await?.is_some() {
             request.start_ts = self.router.pd.timestamp_within(call).await?.0;
-            match self.decide_batch(call, batch, &request, &bounds, patience).await {
+            match self.decide_batch(call, batch, &request, &bounds, PATIENCE).await {
                 Ok(Sent::Response(response)) => return self.applied(batch, response).map(Some),
                 Ok(Sent::RolledBack(start_ts)) => call.again(Error::RolledBack { start_ts }).await?,
                 Ok(Sent::Locked(_) | Sent::Split | Sent::LevelTooLow) => break,
@@ -73,6 +85,42 @@ impl Core {
             }
         }
         Ok(None)
+    }
+
+    /// Makes one attempt, with the token's first timestamp, and its key as the primary.
+    async fn apply_with_token(
+        self: &Arc<Self>,
+        call: &Call,
+        batch: &Batch,
+        token: &CommitToken,
+    ) -> Result<Option<Applied>, Error> {
+        let (at, mut reordered) = (batch.position_of(token)?, batch.clone());
+        reordered.mutations[..=at].rotate_right(1);
+        let (mut request, bounds) = request_of(&self.router.form, &reordered);
+        request.start_ts = token.start_ts.0;
+        match self.decide_batch(call, &reordered, &request, &bounds, PATIENCE).await {
+            Ok(Sent::Response(response)) => self.applied(batch, in_order_of(batch, at, response)).map(Some),
+            Ok(Sent::RolledBack(_) | Sent::Locked(_) | Sent::Split | Sent::LevelTooLow) | Err(Error::RolledBack { .. }) => {
+                Ok(None)
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Settles a token that this request could not claim, and returns the result of the one that has committed with it.
+    pub(super) async fn result_of_other_request(
+        self: &Arc<Self>,
+        call: &mut Call,
+        batch: &Batch,
+        token: &CommitToken,
+    ) -> Result<Applied, Error> {
+        runtime::reach("token_already_claimed");
+        let start_ts = token.start_ts;
+        match self.settle_batch(call, batch, token).await {
+            Ok(Some(response)) => self.applied(batch, response),
+            Ok(None) => Err(Error::RolledBack { start_ts }),
+            Err(cause) => Err(unsettled(cause, token.clone())),
+        }
     }
 
     /// Sends the request of `batch`, and settles a lost response. After any error but [`Error::Undetermined`], it never applies.
@@ -156,7 +204,7 @@ impl Core {
         token: &CommitToken,
     ) -> Result<Option<ApplyResponse>, Error> {
         runtime::reach("batch_settled");
-        let commit_ts = match self.settle(call, token, &[]).await? {
+        let commit_ts = match self.settle_token(call, token).await? {
             Outcome::Committed(commit_ts) => commit_ts,
             Outcome::RolledBack => return Ok(None),
             Outcome::TooOld => return Err(token.too_old()),
@@ -197,6 +245,26 @@ impl Core {
             Reason::Overflow => Err(counter_error(index, CounterError::Overflow)),
         }
     }
+}
+
+/// Converts the response to a request that had the mutation at `moved` first.
+fn in_order_of(batch: &Batch, moved: usize, mut response: ApplyResponse) -> ApplyResponse {
+    if let Some(failure) = &mut response.failure
+        && failure.reason() != Reason::Check
+        && failure.index as usize <= moved
+    {
+        failure.index = failure.index.checked_sub(1).unwrap_or(moved as u32);
+    }
+    let overtaken = batch.mutations[..moved]
+        .iter()
+        .filter(|mutation| mutation.is_counter())
+        .count();
+    if batch.mutations[moved].is_counter()
+        && let Some(counters) = response.counters.get_mut(..=overtaken)
+    {
+        counters.rotate_left(1);
+    }
+    response
 }
 
 fn check_failed(check: &Check, failure: ApplyFailure) -> Applied {

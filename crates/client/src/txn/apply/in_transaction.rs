@@ -11,6 +11,7 @@ use bytes::Bytes;
 use super::Applied;
 use super::after_reads::EarlierReads;
 use super::batch::{Batch, Verdict};
+use super::reserved::Starts;
 use crate::call::Call;
 use crate::txn::{RunOptions, RunStep, Transaction, TxnClient};
 use crate::{AbortKind, Error};
@@ -33,6 +34,7 @@ impl TxnClient {
         deadline: Duration,
         uses_guards: bool,
         mut earlier: Option<EarlierReads>,
+        mut starts: Starts,
     ) -> Result<Applied, Error> {
         runtime::reach("batch_in_transaction");
         let mut run = self.start_run(RunOptions {
@@ -42,6 +44,7 @@ impl TxnClient {
         });
         loop {
             let mut txn = run.begin().await?;
+            starts.assign(&mut txn)?;
             let mut verdict = self.lock_and_write(&mut txn, batch, uses_guards).await;
             if let (Ok(Verdict::Passed { .. }), Some(earlier)) = (&verdict, &mut earlier) {
                 match Box::pin(earlier.bind(self, &mut txn)).await {

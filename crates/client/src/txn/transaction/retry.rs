@@ -35,6 +35,12 @@ impl Transaction {
         Ok(())
     }
 
+    /// Sets the start timestamp to an earlier one that no other transaction uses.
+    pub(in crate::txn) fn start_at(&mut self, start_ts: Ts) {
+        assert!(self.start.begun().is_none(), "the transaction has no start timestamp");
+        self.start.reserved = Some(start_ts);
+    }
+
     /// Names a wire key as the primary that the transaction neither locks nor writes. It cannot commit by itself.
     pub(in crate::txn) fn delegate_commit(&mut self, primary: Bytes) {
         self.locks.primary = Some(primary);
