@@ -4,7 +4,7 @@
 // [Open] returns a [DB]. Use [DB.Apply] if you know your writes without reading, and [DB.Run] for a transaction.
 //
 // A write has three outcomes. Without an error, it is committed. After [ErrUndetermined], it may be. After any other error it
-// never takes effect, also if its context has ended. Set [Config.MarkerPrefix] to settle lost responses automatically.
+// never takes effect, also if its context has ended. The client settles a lost response by itself, if it can reach the cluster.
 package ferrite
 
 import (
@@ -19,7 +19,7 @@ const defaultTimeout = 10 * time.Second
 
 // Config has the settings of [Open]. Only Endpoints is required.
 type Config struct {
-	// Endpoints are entry ports or their load balancer, as host:port. The client uses one, and moves on when that fails.
+	// Endpoints are entry ports or their load balancer, as host:port. The client uses one, and another while that fails.
 	// A single path that ends in ".profile" supplies the endpoints, and the defaults for Keyspace and TLS.
 	Endpoints []string
 	// Keyspace is a name on API V2, and empty on API V1.
@@ -29,8 +29,8 @@ type Config struct {
 	// Timeout limits each call and each page of a scan, including retries. Settling a write can take as long again.
 	// The default is 10 seconds.
 	Timeout time.Duration
-	// MarkerPrefix makes each write also store a small key with this prefix for an hour. After a lost response, that key shows
-	// whether the write was committed. Choose a prefix that you may write, outside the ranges that you scan or watch.
+	// MarkerPrefix is needed only with a cluster before 0.6, which has no commit tokens. Each write then also stores a small key
+	// with this prefix for an hour, which settles a lost response. Choose one that you may write, outside what you scan or watch.
 	MarkerPrefix []byte
 }
 

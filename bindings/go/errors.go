@@ -61,8 +61,10 @@ type Error struct {
 	Check int
 	// Current is what the key of that check held, without its expiry, or nil if it was absent.
 	Current *Entry
-	// Token identifies an undetermined write for [DB.Outcome]. After a lost response, only a write with a marker has one.
+	// Token identifies an undetermined write for [DB.Outcome]. It can be empty if the cluster is older than 0.6.
 	Token string
+	// Reason is the cluster's error code, such as "no_space". It is empty if the error has none.
+	Reason string
 
 	// also is a second error that this one matches.
 	also error

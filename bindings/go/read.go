@@ -125,7 +125,8 @@ func (db *DB) Scan(ctx context.Context, keys Range, options ...ScanOption) iter.
 
 // A Snapshot reads the data as it was at one timestamp. It is safe for concurrent use, and needs no closing.
 type Snapshot struct {
-	db *DB
+	db    *DB
+	inTxn bool
 	// ts is 0 until the first read has returned.
 	ts atomic.Uint64
 }
@@ -213,7 +214,7 @@ func (s *Snapshot) scan(ctx context.Context, keys Range, options scanOptions) it
 func (s *Snapshot) read(ctx context.Context, route string, request readRequest) (readResponse, error) {
 	for {
 		var response readResponse
-		request.TS = s.ts.Load()
+		request.TS, request.inTxn = s.ts.Load(), s.inTxn
 		if err := s.db.read(ctx, route, request, &response); err != nil {
 			return readResponse{}, err
 		}

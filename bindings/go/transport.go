@@ -41,14 +41,14 @@ type transport struct {
 	endpoints []string
 	keyspace  string
 	timeout   time.Duration
-	// current is the index of the endpoint in use.
-	current atomic.Int32
+	position  position
+	tokens    tokenPool
 }
 
 // An exchange is one attempt of a request.
 type exchange struct {
 	*transport
-	endpoint int32
+	endpoint int
 }
 
 // newTransport calls tlsSource for each new connection. If it is nil, they are not encrypted.
@@ -64,7 +64,8 @@ func newTransport(endpoints []string, keyspace string, timeout time.Duration, tl
 			return (&tls.Dialer{NetDialer: dialer, Config: config}).DialContext(ctx, network, address)
 		}
 	}
-	t.current.Store(rand.Int32N(int32(len(endpoints))))
+	t.position.home = rand.N(len(endpoints))
+	t.position.current = t.position.home
 	return t
 }
 
@@ -99,11 +100,14 @@ func (t *transport) retry(ctx context.Context, attempt func(context.Context) err
 
 // post sends a request once. If it may have arrived, but got no answer, it is undetermined.
 func (t *transport) post(ctx context.Context, limit limits, route string, request, response any) error {
+	return t.exchange().post(ctx, limit, route, request, response)
+}
+
+func (x exchange) post(ctx context.Context, limit limits, route string, request, response any) error {
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
 	silence := time.AfterFunc(limit.silence, func() { cancel(errSilent) })
 	defer silence.Stop()
-	x := t.exchange()
 	body, err := x.open(ctx, limit, route, request, func() { silence.Reset(limit.silence) })
 	if err != nil {
 		return err
@@ -116,10 +120,6 @@ func (t *transport) post(ctx context.Context, limit limits, route string, reques
 		return x.fail(ctx, newError(ErrUndetermined, "read the response: %v", err))
 	}
 	return nil
-}
-
-func (t *transport) exchange() exchange {
-	return exchange{t, t.current.Load()}
 }
 
 // open returns the body of a successful response. It calls onProgress for each part of either body.
@@ -145,8 +145,14 @@ func (x exchange) open(ctx context.Context, limit limits, route string, request 
 		post.Body = progressReader{post.Body, onProgress}
 	}
 	post.Header.Set("Content-Type", "application/json")
+	if x.needsNextToken(request) {
+		post.Header.Set(nextTokenHeader, "true")
+	}
 	response, err := x.http.RoundTrip(post)
 	if err == nil {
+		if template := response.Header.Get(nextTokenHeader); template != "" {
+			x.tokens.put(template)
+		}
 		response.Body = progressReader{response.Body, onProgress}
 	}
 	switch {
@@ -194,7 +200,7 @@ func (x exchange) rejection(ctx context.Context, response *http.Response) error 
 func (x exchange) fail(ctx context.Context, err *Error) error {
 	hasTimedOut := errors.Is(ctx.Err(), context.DeadlineExceeded) || errors.Is(context.Cause(ctx), errSilent)
 	if ctx.Err() == nil || hasTimedOut {
-		x.current.CompareAndSwap(x.endpoint, (x.endpoint+1)%int32(len(x.endpoints)))
+		x.leave()
 	}
 	if hasTimedOut {
 		// Behind a load balancer, the idle connections may lead to the same hung node.

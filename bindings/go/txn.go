@@ -64,7 +64,7 @@ func (db *DB) Run(ctx context.Context, function func(txn *Txn) error) error {
 
 // Begin returns a transaction that you commit yourself, without retries. It reads the data at the moment of its first read.
 func (db *DB) Begin() *Txn {
-	return &Txn{snapshot: db.Snapshot(), readKeys: map[string]bool{}, writes: map[string]wireMutation{}}
+	return &Txn{snapshot: &Snapshot{db: db, inTxn: true}, readKeys: map[string]bool{}, writes: map[string]wireMutation{}}
 }
 
 // Commit ends a transaction from [DB.Begin]. It returns the commit timestamp, which is 0 if there were no writes or guards.

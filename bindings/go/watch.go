@@ -88,7 +88,9 @@ type follower struct {
 	request watchRequest
 	// snapshotFrom is the first key whose initial value has not been delivered.
 	snapshotFrom []byte
-	pause        backoff
+	// isAtCheckpoint is true if the last batch had no changes above its checkpoint.
+	isAtCheckpoint bool
+	pause          backoff
 }
 
 // Watch starts to watch a range. It continues through failures until ctx ends or [Watch.Close] is called.
@@ -195,6 +197,10 @@ func (f *follower) forward(events *stream) error {
 			if err := f.onEvent(name, data); err != nil {
 				return events.ended(err)
 			}
+			// A part of a snapshot or of a split transaction would be sent again.
+			if f.isAtCheckpoint && events.exchange.isLeftBehind() {
+				return newError(ErrUnavailable, "the watch follows its client to another endpoint")
+			}
 			name, data = "", nil
 		}
 	}
@@ -214,6 +220,8 @@ func (f *follower) onEvent(name string, data []byte) *Error {
 	case json.Unmarshal(data, &batch) != nil:
 		return newError(ErrRefused, "the watch has received an invalid batch")
 	}
+	isAhead := func(change wireChange) bool { return change.CommitTS > batch.Checkpoint }
+	f.isAtCheckpoint = batch.Checkpoint != 0 && !slices.ContainsFunc(batch.Changes, isAhead)
 	if batch.Snapshot {
 		// Initial values come in key order, and a new connection repeats them.
 		isDelivered := func(change wireChange) bool { return bytes.Compare(change.Key, f.snapshotFrom) < 0 }

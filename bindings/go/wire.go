@@ -62,6 +62,8 @@ type readRequest struct {
 	Reverse  bool   `json:"reverse,omitzero"`
 	KeysOnly bool   `json:"keys_only,omitzero"`
 	TS       uint64 `json:"ts,string,omitzero"`
+
+	inTxn bool
 }
 
 type readResponse struct {
@@ -92,6 +94,7 @@ type writeRequest struct {
 	Reads     []span         `json:"reads,omitempty"`
 	Checks    []wireCheck    `json:"checks,omitempty"`
 	Mutations []wireMutation `json:"mutations,omitempty"`
+	Token     string         `json:"token,omitempty"`
 }
 
 func (r writeRequest) route() string {
@@ -175,11 +178,11 @@ var kinds = map[string]error{
 func decodeError(body []byte) *Error {
 	var response struct {
 		Error struct {
-			Code, Message, Token string
-			Retryable            *bool
-			Key                  blob
-			Index                int
-			Current              *wireEntry
+			Code, Reason, Message, Token string
+			Retryable                    *bool
+			Key                          blob
+			Index                        int
+			Current                      *wireEntry
 		}
 	}
 	wire := &response.Error
@@ -191,7 +194,7 @@ func decodeError(body []byte) *Error {
 		fallback = ErrUnavailable
 	}
 	kind := cmp.Or(kinds[wire.Code], fallback)
-	err := &Error{Kind: kind, Message: wire.Message, Key: wire.Key, Check: wire.Index, Token: wire.Token}
+	err := &Error{Kind: kind, Reason: wire.Reason, Message: wire.Message, Key: wire.Key, Check: wire.Index, Token: wire.Token}
 	if wire.Current != nil {
 		current := wire.Current.entry()
 		err.Current = &current

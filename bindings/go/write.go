@@ -2,28 +2,16 @@ package ferrite
 
 // Commits a write at most once.
 //
-// A write is sent again only if its earlier attempt can never commit. If the server does not know that, it returns a token, which
-// the route "outcome" settles. A lost response has no token, so an attempt can carry a marker: a new key that it requires to be
-// absent, and sets to "committed". To settle the attempt, the client tries to create that key itself, as "rolled back". Only one
-// of the two can succeed, in whichever order they arrive, and the key's value then tells which.
+// A write is sent again only if its earlier attempt can never commit. Each attempt has a commit token before it is sent. If its
+// outcome is unknown, the route "outcome" either finds its commit or prevents it, even if the request is still on its way.
 
 import (
 	"cmp"
 	"context"
-	"crypto/rand"
 	"errors"
 	"fmt"
 	"slices"
 	"strconv"
-	"time"
-)
-
-const (
-	markerTTL        = time.Hour
-	markerCommitted  = "committed"
-	markerRolledBack = "rolled back"
-	// The key comes first, so that a token which is cut off cannot name another one.
-	markerTokenFormat = "marker-%x-%d"
 )
 
 // An Outcome is the final state of a write that was undetermined.
@@ -34,7 +22,7 @@ type Outcome struct {
 }
 
 // Outcome settles a write by the Token of its [ErrUndetermined]. Unless it is committed, this rolls it back permanently. It is safe
-// to repeat. After [ErrTooOld] the outcome stays unknown, as it can for a marker after 30 minutes.
+// to repeat. After [ErrTooOld] the outcome stays unknown.
 func (db *DB) Outcome(ctx context.Context, token string) (Outcome, error) {
 	if err := db.checkOpen(); err != nil {
 		return Outcome{}, err
@@ -42,21 +30,22 @@ func (db *DB) Outcome(ctx context.Context, token string) (Outcome, error) {
 	return db.transport.outcome(ctx, token)
 }
 
-// write adds markers unless markerPrefix is empty.
+// write uses markerPrefix, which may be empty, only if the cluster has no commit tokens.
 func (db *DB) write(ctx context.Context, request writeRequest, markerPrefix []byte) (applied Applied, err error) {
 	if err := db.checkOpen(); err != nil {
 		return Applied{}, err
 	}
 	t := db.transport
 	err = t.retry(ctx, func(call context.Context) (err error) {
-		switch {
-		case len(request.Mutations) == 0:
+		if len(request.Mutations) == 0 {
 			applied, err = t.send(call, halfOfRest(call), request)
 			return repeatable(err)
-		case len(markerPrefix) == 0:
-			applied, err = t.send(call, allOfRest(call), request)
-		default:
-			applied, err = t.sendMarked(call, request, slices.Concat(markerPrefix, []byte(rand.Text())))
+		}
+		applied, err = t.sendIdentified(call, request, markerPrefix)
+		if errors.Is(err, ErrTooOld) {
+			// A range deletion or a restore may have outdated the spare tokens.
+			t.tokens.clear()
+			applied, err = t.sendIdentified(call, request, markerPrefix)
 		}
 		if doubt := asKind(err, ErrUndetermined); doubt != nil && doubt.Token != "" {
 			applied, err = db.settle(ctx, request, doubt)
@@ -66,6 +55,21 @@ func (db *DB) write(ctx context.Context, request writeRequest, markerPrefix []by
 		}
 		return err
 	})
+	return applied, err
+}
+
+// sendIdentified makes one attempt. If that is undetermined, its error has a token whenever possible.
+func (t *transport) sendIdentified(ctx context.Context, request writeRequest, markerPrefix []byte) (applied Applied, err error) {
+	if request.Token, err = t.token(ctx, request.Mutations); err != nil {
+		return Applied{}, err
+	}
+	if request.Token == "" {
+		return t.sendWithoutToken(ctx, request, markerPrefix)
+	}
+	applied, err = t.send(ctx, halfOfRest(ctx), request)
+	if doubt := asKind(err, ErrUndetermined); doubt != nil {
+		doubt.Token = request.Token
+	}
 	return applied, err
 }
 
@@ -92,20 +96,6 @@ func (t *transport) send(ctx context.Context, limit limits, request writeRequest
 		return Applied{}, newError(ErrUndetermined, "the response is not that of an entry port")
 	}
 	return applied, nil
-}
-
-// sendMarked makes one attempt. The marker comes last, so that errors name the positions of the caller's checks and mutations.
-func (t *transport) sendMarked(ctx context.Context, request writeRequest, marker []byte) (Applied, error) {
-	token, mark := fmt.Sprintf(markerTokenFormat, marker, time.Now().Unix()), createMarker(marker, markerCommitted)
-	request.Checks, request.Mutations = slices.Concat(request.Checks, mark.Checks), slices.Concat(request.Mutations, mark.Mutations)
-	applied, err := t.send(ctx, halfOfRest(ctx), request)
-	if failed := asKind(err, ErrCheckFailed); failed != nil && failed.Check == len(request.Checks)-1 {
-		err = newError(ErrUndetermined, "the request has arrived twice: do not let a proxy repeat requests")
-	}
-	if doubt := asKind(err, ErrUndetermined); doubt != nil {
-		doubt.Token = cmp.Or(doubt.Token, token)
-	}
-	return applied, err
 }
 
 // settle returns the result of an undetermined attempt, or ErrUnavailable if that is rolled back.
@@ -154,10 +144,8 @@ func readCounters(ctx context.Context, committed *Snapshot, mutations []wireMuta
 }
 
 func (t *transport) outcome(ctx context.Context, token string) (Outcome, error) {
-	var sent int64
-	var marker []byte
-	if _, err := fmt.Sscanf(token, markerTokenFormat, &marker, &sent); err == nil {
-		return t.markerOutcome(ctx, marker, time.Unix(sent, 0))
+	if marker, sent, isMarker := parseMarkerToken(token); isMarker {
+		return t.markerOutcome(ctx, marker, sent)
 	}
 	var response struct {
 		Outcome  string `json:"outcome"`
@@ -170,27 +158,4 @@ func (t *transport) outcome(ctx context.Context, token string) (Outcome, error) 
 		return Outcome{}, newError(ErrTooOld, "the record of the write is gone: read the keys to find out")
 	}
 	return Outcome{Committed: response.Outcome == "committed", CommitTS: response.CommitTS}, nil
-}
-
-func (t *transport) markerOutcome(ctx context.Context, marker []byte, sent time.Time) (Outcome, error) {
-	err := t.retry(ctx, func(ctx context.Context) error {
-		_, err := t.send(ctx, halfOfRest(ctx), createMarker(marker, markerRolledBack))
-		return repeatable(err)
-	})
-	if found := asKind(err, ErrCheckFailed); found != nil && found.Current != nil {
-		if string(found.Current.Value) == markerCommitted {
-			return Outcome{Committed: true, CommitTS: found.Current.CommitTS}, nil
-		}
-	} else if err != nil {
-		return Outcome{}, err
-	}
-	// The time is read last, because the process may have paused. The margin allows for clocks that jump.
-	if time.Since(sent).Abs() > markerTTL/2 {
-		return Outcome{}, newError(ErrTooOld, "the marker of the write may have expired: read the keys to find out")
-	}
-	return Outcome{}, nil
-}
-
-func createMarker(marker []byte, state string) writeRequest {
-	return newBatch([]Check{Absent(marker)}, Put(marker, []byte(state), TTL(markerTTL)))
 }
