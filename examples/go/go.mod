@@ -1,6 +1,6 @@
 module booking
 
-go 1.24
+go 1.24.0
 
 require ferrite v0.0.0
 

@@ -19,11 +19,11 @@ from schemathesis import GenerationMode
 
 EXAMPLES = int(os.environ.get("FERRITE_OPENAPI_EXAMPLES", "10"))
 TIMEOUT = 60
-OPERATIONS = ["get", "batch-get", "scan", "put", "delete", "apply", "commit", "outcome", "timestamp", "watch"]
+OPERATIONS = ["get", "batch-get", "scan", "put", "delete", "apply", "commit", "token", "outcome", "timestamp", "watch"]
 # What the data can make of a well-formed request, such as a timestamp that was never issued.
 OUTCOMES = {"check_failed", "conflict", "too_old", "refused"}
 # A schema cannot express a token's checksum, or the range of a number in a string.
-BEYOND_SCHEMAS = ("the whole token", "a signed 64-bit integer")
+BEYOND_SCHEMAS = ("a whole token", "a signed 64-bit integer")
 
 
 class Server:
@@ -78,6 +78,24 @@ def test_the_description_is_valid(server: Server) -> None:
     assert list(server.schema) == [f"/{name}" for name in OPERATIONS]
 
 
+def schemas(node: Any, name: str = "") -> Iterator[tuple[str, dict[str, Any]]]:
+    """Yields each object of the description with its name."""
+    if isinstance(node, dict):
+        yield name, node
+        for key, child in node.items():
+            yield from schemas(child, key)
+    elif isinstance(node, list):
+        for child in node:
+            yield from schemas(child, name)
+
+
+def test_wide_integers_have_a_format(server: Server) -> None:
+    """Generated clients in Go and Java have only 32 bits for any other."""
+    integers = [(name, schema) for name, schema in schemas(server.schema.raw_schema) if schema.get("type") == "integer"]
+    wide = [(name, schema) for name, schema in integers if schema.get("maximum", 2**63) >= 2**31]
+    assert {name for name, schema in wide if schema.get("format") != "int64"} == {"limit", "index"}
+
+
 @pytest.mark.parametrize("mode", list(GenerationMode), ids=lambda mode: mode.value)
 @pytest.mark.parametrize("name", OPERATIONS)
 def test_drawn_requests(server: Server, name: str, mode: GenerationMode) -> None:
@@ -120,4 +138,7 @@ def test_responses_that_drawn_requests_rarely_get(server: Server) -> None:
         assert server.call("commit", commit)["counters"] == ["2"]
         assert next(changes)["old_value"] == "1"
     assert server.call("commit", commit)["error"]["key"] == key
+    token = server.call("token", {"key": key})
+    deleted = server.call("delete", {"key": key, **token})
+    assert server.call("outcome", token)["commit_ts"] == deleted["commit_ts"]
     assert server.call("put", b" " * (21 << 20))["error"]["code"] == "too_large"

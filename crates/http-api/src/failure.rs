@@ -2,7 +2,7 @@
 
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
-use client::{AbortKind, Entry, Error, Hint, PdError, WatchError};
+use client::{AbortKind, CommitToken, Entry, Error, Hint, PdError, WatchError};
 use serde::Serialize;
 
 use crate::response::{self, Data, EntryView};
@@ -123,6 +123,14 @@ impl Failure {
     #[cfg(test)]
     pub fn code(&self) -> Code {
         self.error.code
+    }
+
+    /// Replaces the token of one attempt with the caller's, which covers all attempts of all requests that have it.
+    pub fn with_callers_token(mut self, token: Option<&CommitToken>) -> Failure {
+        if let (Code::Undetermined, Some(token)) = (self.error.code, token) {
+            self.error.token = Some(token.to_string());
+        }
+        self
     }
 
     pub fn with_status(self, status: StatusCode) -> Failure {

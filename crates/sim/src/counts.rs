@@ -108,6 +108,8 @@ const APPS: &[&str] = &[
     "settled_by_secondaries",
     "batch_in_transaction",
     "batch_settled",
+    "token_claimed",
+    "token_already_claimed",
     "batch_with_hot_counter",
     "commit_missed_expiry",
     "guard_failed",

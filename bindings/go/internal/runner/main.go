@@ -60,6 +60,9 @@ func response(text string, err error) string {
 		class = details.Kind.Error()
 	}
 	text = fmt.Sprintf("error class=%s retryable=%t hint=%x message=%x", class, ferrite.Retryable(err), details.Hint(), err.Error())
+	if details.Reason != "" {
+		text += " reason=" + details.Reason
+	}
 	if details.Token != "" {
 		text += " token=" + details.Token
 	}

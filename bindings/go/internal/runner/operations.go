@@ -29,7 +29,6 @@ func operate(ctx context.Context, operation string, f fields) (string, error) {
 		on.(*ferrite.Watch).Close()
 	case operation == "txns.connect":
 		config := ferrite.Config{Endpoints: f.list("endpoints"), Keyspace: f.options()["keyspace"]}
-		config.MarkerPrefix = []byte("markers/")
 		return "", connect(f["as"], config, f.options().duration("deadline"))
 	case noun == "txns":
 		return onClient(ctx, on.(client), verb, f)

@@ -108,6 +108,47 @@ fn a_commit_fails_if_and_only_if_a_read_has_changed() {
 }
 
 #[test]
+fn a_token_settles_its_write_in_any_order_of_arrival() {
+    let (_cluster, api) = start();
+    let add = |key: &str, amount: i64| json!({"op": "add", "key": key, "amount": amount});
+    let value = |key: &str| api.must("get", json!({ "key": key }))["entry"]["value"].take();
+    // One region and two, each as a batch, after the read of a key, and after a scan.
+    let ways = ["c", "z"].map(|last| [json!([]), json!([{"key": "d"}]), json!([{"prefix": "d"}])].map(|reads| (last, reads)));
+    for (way, (last, reads)) in ways.into_iter().flatten().enumerate() {
+        for at in 0..3 {
+            let keys = ["a", "b", last].map(|name| format!("{name}/{way}/{at}"));
+            let [(sent, first), (delayed, second)] = [(); 2].map(|()| {
+                let (ts, token) = (api.must("timestamp", json!({})), api.must("token", json!({"key": keys[at]})));
+                let mutations = [add(&keys[0], 1), add(&keys[1], 2), add(&keys[2], 3)];
+                (
+                    json!({"ts": ts["ts"], "reads": reads, "mutations": mutations, "token": token["token"]}),
+                    token,
+                )
+            });
+            let committed = api.must("commit", sent.clone());
+            assert_eq!(committed["counters"], json!(["1", "2", "3"]));
+            assert_eq!(api.must("outcome", first)["commit_ts"], committed["commit_ts"]);
+            assert_eq!(api.must("commit", sent), committed);
+            assert_eq!(api.must("outcome", second)["outcome"], "rolled_back");
+            api.must_fail("commit", delayed, "conflict");
+            assert_eq!(keys.map(|key| value(&key)), ["1", "2", "3"]);
+        }
+    }
+    let token = api.must("token", json!({"key": "b"}))["token"].take();
+    api.must_fail("delete", json!({"key": "a", "token": token}), "refused");
+    api.must_put("a", "text");
+    let refusal = api.must_fail(
+        "apply",
+        json!({"mutations": [add("a", 1), put("b", "")], "token": token}),
+        "refused",
+    );
+    assert!(
+        refusal["message"].as_str().expect("text").starts_with("mutation 0 "),
+        "{refusal}"
+    );
+}
+
+#[test]
 fn a_caller_whose_timeout_is_too_short_to_connect_gets_a_client() {
     let (cluster, mut api) = start();
     api.timeout = Duration::from_millis(1);

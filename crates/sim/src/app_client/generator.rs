@@ -6,7 +6,7 @@ use base::apply::{Condition, CounterOp};
 use base::expiry::Ttl;
 use client::{Isolation, RunOptions, TxnOptions};
 
-use super::job::{Job, Reading, Work};
+use super::job::{Delivery, Job, Reading, Work};
 use super::model::{Effect, Intent, LEASE};
 use crate::rng::Rng;
 use crate::txn_client::script::{Plan, Script};
@@ -60,6 +60,7 @@ impl Generator {
         };
         Job {
             outcome_after: Duration::ZERO,
+            delivery: Delivery::Direct,
             ..job(rng, work)
         }
     }
@@ -151,8 +152,16 @@ fn job(rng: &mut Rng, work: Work) -> Job {
         Work::ReadAndRun(reading, _) => *reading != Reading::Lock,
         _ => rng.chance(0.3),
     };
+    let delay = Duration::from_millis(*rng.pick(&[0, 3, 10, 30, 100]));
+    let delivery = match rng.below(6) {
+        0 => Delivery::Once,
+        1 => Delivery::Twice(delay),
+        2 => Delivery::Abandoned(delay),
+        _ => Delivery::Direct,
+    };
     Job {
         work,
+        delivery,
         isolation: if is_serializable {
             Isolation::Serializable
         } else {

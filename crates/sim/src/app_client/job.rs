@@ -12,7 +12,8 @@ use client::{
     Applied, Check, CommitToken, Entry, Error, Hint, Isolation, KeyRange, LeaseOptions, Mutation, Outcome, RunOptions, RunStep,
     ScanOptions, Transaction, TxnClient, TxnOptions,
 };
-use futures::TryStreamExt;
+use futures::future::{join, join_all};
+use futures::{FutureExt, TryStreamExt};
 use history::Txn;
 use parking_lot::Mutex;
 
@@ -34,6 +35,18 @@ pub struct Job {
     pub options: RunOptions,
     /// How long the application waits before it asks for the outcome of an undetermined commit.
     pub outcome_after: Duration,
+    pub delivery: Delivery,
+}
+
+/// How the request of a batch reaches the client, as over HTTP. All but `Direct` have a commit token.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Delivery {
+    Direct,
+    Once,
+    /// A proxy repeats it after this time.
+    Twice(Duration),
+    /// The caller settles the token after this time, and the request is delayed by the job's pause.
+    Abandoned(Duration),
 }
 
 #[derive(Debug)]
@@ -165,16 +178,56 @@ impl Worker {
                 txn.lock_keys(generator::keys()).await?;
                 txn.rollback().await.map(|()| ending)
             }
-            Work::ReadAndRun(..) if self.job.pause.is_zero() => futures::future::join(self.run(), self.push_commits()).await.0,
+            Work::ReadAndRun(..) if self.job.pause.is_zero() => join(self.run(), self.push_commits()).await.0,
             Work::Script { .. } | Work::Run(_) | Work::ReadAndRun(..) | Work::DeleteRange => self.run().await,
         }
     }
 
     async fn apply(&self, intent: Intent) -> Result<Ending, Error> {
-        let checks: Vec<Check> = intent.checks.iter().map(check).collect();
-        let mutations: Vec<Mutation> = intent.writes.iter().map(mutation).collect();
-        self.progress.lock().intent = intent;
-        self.client.apply(checks, mutations).await.map(ending_of)
+        self.progress.lock().intent = intent.clone();
+        self.deliver(intent.checks.iter().map(check).collect(), &intent.writes, None)
+            .await
+    }
+
+    async fn deliver(
+        &self,
+        checks: Vec<Check>,
+        writes: &[(&'static str, Effect)],
+        reads: Option<(Ts, Vec<KeyRange>)>,
+    ) -> Result<Ending, Error> {
+        let mutations: Vec<Mutation> = writes.iter().map(mutation).collect();
+        if self.job.delivery == Delivery::Direct || writes.is_empty() {
+            return self.client.apply_with(checks, mutations, reads, None).await.map(ending_of);
+        }
+        let (key, _) = writes[self.progress.lock().begun.physical_ms() as usize % writes.len()];
+        let token = &self.client.reserve_token(key.into()).await?;
+        let send = |delay: Duration| {
+            let request = self
+                .client
+                .apply_with(checks.clone(), mutations.clone(), reads.clone(), Some(token));
+            sleep(delay).then(move |()| request)
+        };
+        let (responses, settled) = match self.job.delivery {
+            Delivery::Direct | Delivery::Once => match send(Duration::ZERO).await {
+                Err(error) if error.hint() == Hint::Undetermined => return Ok(self.settle(token).await),
+                response => return response.map(ending_of),
+            },
+            Delivery::Twice(delay) => (join_all([Duration::ZERO, delay].map(send)).await, self.settle(token).await),
+            Delivery::Abandoned(delay) => {
+                join(join_all([send(self.job.pause)]), sleep(delay).then(|()| self.settle(token))).await
+            }
+        };
+        let mut endings = Vec::from_iter(responses.into_iter().flatten().map(ending_of));
+        let commit_ts = |ending: &Ending| match ending {
+            Ending::Committed { commit_ts, .. } => *commit_ts,
+            Ending::CheckFailed { .. } | Ending::Failed(_) | Ending::Unknown => None,
+        };
+        let agree = matches!(settled, Ending::Unknown) || endings.iter().all(|ending| commit_ts(ending) == commit_ts(&settled));
+        assert!(
+            agree,
+            "{token} was settled as {settled:?}, but its requests returned {endings:?}"
+        );
+        Ok(endings.pop().unwrap_or(settled))
     }
 
     async fn read_and_apply(&self, is_scan: bool, mut intent: Intent, ts: Ts) -> Result<Ending, Error> {
@@ -187,10 +240,8 @@ impl Worker {
             SESSIONS.map(KeyRange::key).into()
         };
         sleep(self.job.pause).await;
-        let mutations = intent.writes.iter().map(mutation).collect();
-        self.progress.lock().intent = intent;
-        let applied = self.client.apply_with(Vec::new(), mutations, Some((ts, ranges)), None).await;
-        applied.map(ending_of)
+        self.progress.lock().intent = intent.clone();
+        self.deliver(Vec::new(), &intent.writes, Some((ts, ranges))).await
     }
 
     /// Keeps scanning the sessions for a while, which pushes the commits of their writers.

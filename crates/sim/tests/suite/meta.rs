@@ -435,6 +435,11 @@ fn unsettled_batch_released_is_caught() {
 }
 
 #[test]
+fn token_claimed_twice_is_caught() {
+    must_catch("token-claimed-twice");
+}
+
+#[test]
 fn batch_applied_twice_is_caught() {
     must_catch("batch-applied-twice");
 }

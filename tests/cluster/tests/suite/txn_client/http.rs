@@ -16,6 +16,8 @@ const WORKERS: u64 = 4;
 struct Transfer {
     receipt: String,
     accounts: [String; 2],
+    /// The caller's own, or that of an `undetermined` error, or null.
+    token: Value,
     /// Null if it was lost.
     response: Value,
 }
@@ -116,12 +118,18 @@ fn work(apis: &[HttpApi], seed: u64, stop: &AtomicBool, commits: &AtomicUsize) -
             json!([{"key": accounts[0]}, {"key": accounts[1]}])
         };
         let receipt = format!("receipt/{seed}/{}", transfers.len());
-        let commit = json!({
+        let mut commit = json!({
             "ts": page["ts"],
             "reads": reads,
             "checks": [{"key": receipt, "exists": false}],
             "mutations": [put(&accounts[0], -1), put(&accounts[1], 1), put(&receipt, 0)],
         });
+        if rng.random() {
+            let key = [&accounts[0], &accounts[1], &receipt][rng.random_range(0..3)];
+            if let Some(token) = reader.call("token", &json!({ "key": key })).unwrap_or_default().get("token") {
+                commit["token"] = token.clone();
+            }
+        }
         let response = writer.call("commit", &commit).unwrap_or_default();
         // This releases the commit's locks. `settle` asks again.
         if let Some(token) = response["error"].get("token") {
@@ -131,6 +139,7 @@ fn work(apis: &[HttpApi], seed: u64, stop: &AtomicBool, commits: &AtomicUsize) -
         transfers.push(Transfer {
             receipt,
             accounts,
+            token: commit.get("token").unwrap_or(&response["error"]["token"]).clone(),
             response,
         });
     }
@@ -138,15 +147,24 @@ fn work(apis: &[HttpApi], seed: u64, stop: &AtomicBool, commits: &AtomicUsize) -
 }
 
 /// Returns true if the transfer is committed, and checks its response against that.
-fn settle(api: &HttpApi, Transfer { receipt, response, .. }: &Transfer) -> bool {
+fn settle(
+    api: &HttpApi,
+    Transfer {
+        receipt,
+        token,
+        response,
+        ..
+    }: &Transfer,
+) -> bool {
     let cancel = json!({
         "checks": [{"key": receipt, "exists": false}],
         "mutations": [{"op": "put", "key": receipt, "value": "cancelled"}],
     });
     let reported = match response["error"]["code"].as_str() {
+        None if response.is_null() && token.is_string() => api.must("outcome", json!({ "token": token })),
         None if response.is_null() => return api.call("apply", &cancel).unwrap()["error"]["code"] == "check_failed",
         None | Some("conflict" | "unavailable") => response.clone(),
-        Some("undetermined") => api.must("outcome", json!({"token": response["error"]["token"]})),
+        Some("undetermined") => api.must("outcome", json!({ "token": token })),
         Some(_) => panic!("{response}"),
     };
     let stored = api.must("get", json!({ "key": receipt }));
