@@ -4,7 +4,7 @@ use std::any::Any;
 use std::fmt;
 
 use bytes::Bytes;
-use client::{AbortKind, Error, Hint, PdError, WatchError};
+use client::{Error, ErrorCode, Hint, PdError, WatchError};
 
 use crate::Receipt;
 
@@ -50,6 +50,8 @@ pub enum Class {
 #[derive(Clone, Debug)]
 pub struct Failure {
     pub class: Class,
+    /// The name of the [`ErrorCode`], if there is one. It is more specific than the class.
+    pub reason: Option<&'static str>,
     /// What happened, with its causes, in one line.
     pub message: String,
     /// What to do about it.
@@ -113,6 +115,7 @@ impl Failure {
     fn new(class: Class, message: impl Into<String>, hint: &'static str) -> Failure {
         Failure {
             class,
+            reason: None,
             message: message.into(),
             hint,
             retryable: false,
@@ -125,6 +128,11 @@ impl Failure {
     /// Reports an invalid option or argument.
     pub fn configuration(message: String) -> Failure {
         Failure::new(Class::Configuration, message, Hint::Configuration.advice())
+    }
+
+    /// Returns true if the transaction has lost to another one. The class can be [`Class::Aborted`]; see [`Error::is_conflict`].
+    pub fn is_conflict(&self) -> bool {
+        self.reason == Some(ErrorCode::Conflict.name())
     }
 
     /// Records that the program has seen this failure. If it is a rejected write, its transaction can then commit without it.
@@ -251,11 +259,12 @@ impl Failure {
 
 impl From<Error> for Failure {
     fn from(error: Error) -> Failure {
-        let (class, hint) = (class(&error), error.hint());
+        let (class, code, hint) = (class(&error), error.code(), error.hint());
         let message = base::log::chain(&error).to_string();
         let token = error.token().map(ToString::to_string);
         Failure {
             class,
+            reason: (code != ErrorCode::Other).then(|| code.name()),
             message,
             hint: match class {
                 Class::LeaseLost => "nothing was committed: stop the work that needs the lock, or acquire it again",
@@ -317,7 +326,7 @@ fn class(error: &Error) -> Class {
         | Error::WrongCluster { .. }
         | Error::BadKeyspace { .. } => Class::Configuration,
         // The bindings accept only leases as guards.
-        Error::Refused { .. } if error.abort_kind() == Some(AbortKind::GuardFailed) => Class::LeaseLost,
+        Error::Refused { .. } if error.code() == ErrorCode::GuardFailed => Class::LeaseLost,
         Error::Refused { .. } | Error::Protocol { .. } => Class::Refused,
     }
 }

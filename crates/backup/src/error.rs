@@ -190,7 +190,7 @@ pub enum Error {
          its default format"
     )]
     TtlInTikvFormat,
-    #[error("{peer}: {message}")]
+    #[error("{peer}: {}", proto::error_code::ErrorCode::detach(.message).0)]
     Rpc { peer: String, code: Code, message: String },
     #[error("region {region} is unavailable: {reason}")]
     Region { region: u64, reason: String },

@@ -1,6 +1,6 @@
 //! The client's errors, and hints on how to handle them.
 
-mod abort;
+mod code;
 mod token;
 
 use std::sync::Arc;
@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use base::Ts;
 use bytes::Bytes;
+pub use proto::error_code::ErrorCode;
 
-pub use self::abort::AbortKind;
 pub use self::token::CommitToken;
 
 const NOT_PD: &str = "the server is not a placement driver (PD): this may be a store's port or a status port; \
@@ -96,10 +96,11 @@ pub enum Error {
     /// A store could not serve a region. Appears as the cause of [`Error::DeadlineExceeded`].
     #[error("region {region}: {message}")]
     Region { region: u64, message: String },
-    /// A store rejected the request.
-    #[error("store rejected the request: {message}{}", keyspace_advice(.message))]
+    /// A store rejected the request. [`Error::code`] says why.
+    #[error("store rejected the request: {}{}", ErrorCode::detach(.message).0, keyspace_advice(.message))]
     Refused { message: String },
-    /// Another transaction wrote a key of this one after it began. Nothing was committed.
+    /// Another transaction wrote a key of this one after it began. Nothing was committed. [`Error::is_conflict`] covers all
+    /// conflicts.
     ///
     /// If `conflict_ts` is zero, a value that this one has read had changed or expired by `conflict_commit_ts`. For a key that is
     /// missing from a scan, `key` is the start of the range.
@@ -130,8 +131,8 @@ pub enum Error {
     #[error("transaction {start_ts} was rolled back")]
     RolledBack { start_ts: Ts },
     /// The store aborted the transaction for another reason, or the commit failed because a write was lost. `start_ts` is 0 if
-    /// the transaction had none yet.
-    #[error("transaction {start_ts} was aborted: {message}")]
+    /// the transaction had none yet. [`Error::code`] says why.
+    #[error("transaction {start_ts} was aborted: {}", ErrorCode::detach(.message).0)]
     Aborted { start_ts: Ts, message: String },
     /// A keyspace id that does not fit three bytes.
     #[error("keyspace {id} is out of range: expected less than 16777216")]
@@ -302,11 +303,11 @@ fn undetermined_advice(cause: Option<&Error>) -> &'static str {
 
 /// Names the option to change if a store's `message` can mean that the keyspace is missing or wrong.
 fn keyspace_advice(message: &str) -> &'static str {
-    match AbortKind::decode(message) {
-        AbortKind::ApiVersionMismatch | AbortKind::MissingKeyspace => {
+    match ErrorCode::decode(message) {
+        ErrorCode::ApiVersionMismatch | ErrorCode::MissingKeyspace => {
             "; on API V2, set the client option `keyspace` (`api` in Rust), for example to DEFAULT; on API V1, omit it"
         }
-        AbortKind::NoGrant => "; on API V2, also check the client option `keyspace` (`api` in Rust)",
+        ErrorCode::NoGrant => "; on API V2, also check the client option `keyspace` (`api` in Rust)",
         _ => "",
     }
 }

@@ -54,7 +54,7 @@ pub mod routing {
     pub use crate::retry::{Cause, Retry};
 }
 
-pub use error::{AbortKind, CommitToken, Error, Hint, PdError, WaitFor};
+pub use error::{CommitToken, Error, ErrorCode, ErrorCode as AbortKind, Hint, PdError, WaitFor};
 pub use keys::{KeyRange, Pair};
 pub use metrics::{CommandMetrics, Metrics, RequestOutcome};
 pub use options::{Api, ClientOptions, Keyspace, ReadFrom};

@@ -7,6 +7,7 @@
 
 pub mod batch;
 mod cause;
+pub mod error_code;
 pub mod identity;
 pub mod jobs;
 pub mod page;

@@ -83,7 +83,7 @@ async fn read(cluster: &Cluster, range: KeyRange, ts: Ts) -> Result<BTreeMap<Byt
     retry(async || {
         let pairs = cluster.client.snapshot(ts).scan(range.clone(), options);
         pairs.try_collect::<BTreeMap<_, _>>().await.map_err(|error| match error {
-            // These are permanent at this timestamp. The job recognizes a break in history by its message.
+            // These are permanent at this timestamp. The job recognizes a break in history by the code in the message.
             client::Error::Aborted { message, .. } | client::Error::Refused { message } => Error::Rpc {
                 peer: "a store".to_owned(),
                 code: tonic::Code::FailedPrecondition,

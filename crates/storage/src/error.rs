@@ -21,6 +21,7 @@
 use base::codec;
 use engine::kv;
 use limits::{LimitExceeded, RESPONSES_BUSY_REASON};
+use proto::error_code::ErrorCode;
 use proto::errorpb;
 use proto::kvrpcpb::KeyError;
 use proto::metapb::Region;
@@ -35,7 +36,8 @@ use crate::txn::wire::key_error;
 pub enum WireError {
     /// For the field `region_error`. Clients handle it automatically.
     Region(Box<errorpb::Error>),
-    /// For the field `error`, or for `abort` in a key error. Clients pass it to the user unchanged.
+    /// For the field `error`, or for `abort` in a key error. Clients pass it to the user unchanged. If a program can
+    /// act on the error, create it with [`WireError::text`].
     Text(String),
     /// For the field `error` or `errors` of a transactional response. Clients resolve locks, restart the transaction or fail.
     Key(Box<KeyError>),
@@ -44,6 +46,11 @@ pub enum WireError {
 }
 
 impl WireError {
+    /// Creates a [`WireError::Text`] that carries a code.
+    pub fn text(code: ErrorCode, text: impl std::fmt::Display) -> WireError {
+        WireError::Text(code.attach(text))
+    }
+
     /// Adapts the error for a unary call, whose clients handle `ServerIsBusy` differently.
     pub fn for_unary(mut self) -> WireError {
         if let WireError::Region(error) = &mut self
@@ -69,7 +76,7 @@ impl From<transaction::Error> for WireError {
 
 /// The text for an exceeded deadline. The Go client matches it.
 const DEADLINE: &str = "deadline is exceeded";
-/// The text for an unknown outcome. Our client matches it.
+/// The text for an unknown outcome. Released clients match it.
 pub const UNDETERMINED: &str = "result is undetermined: the write may or may not have taken place";
 
 /// Converts the error of a raw request. Logs the errors that need an operator's attention.
@@ -81,14 +88,14 @@ pub fn of_raw(error: raw::Error) -> WireError {
         E::Engine(engine::Error::Corrupt { .. }) => corrupt_replica(),
         E::Engine(ref source) => {
             tracing::error!(error = %base::log::chain(source), "read storage engine");
-            WireError::Text(error.to_string())
+            WireError::text(ErrorCode::StoreFailure, error)
         }
         E::Corrupt { what } => {
             tracing::error!(what, "stored data is corrupt or of another API version");
             WireError::Text(error.to_string())
         }
-        E::ApiVersion { .. }
-        | E::KeyMode
+        E::ApiVersion { .. } => WireError::text(ErrorCode::ApiVersionMismatch, error),
+        E::KeyMode
         | E::Cf
         | E::Panicked(_)
         | E::LimitExceeded(_)
@@ -109,16 +116,12 @@ pub fn of_transaction(error: transaction::Error) -> WireError {
         E::LimitExceeded(LimitExceeded::Answers) => response_budget_exhausted(),
         // Clients match the first word.
         E::LimitExceeded(LimitExceeded::Key(_)) => WireError::Text(format!("KeyTooLarge: {error}")),
-        E::ApiVersion { .. }
-        | E::NoTransactions
-        | E::KeyMode
-        | E::Flashback(_)
-        | E::BrokenHistory { .. }
-        | E::BrokenIncrement { .. }
-        | E::Level(_)
-        | E::Panicked(_)
-        | E::LimitExceeded(_)
-        | E::InvertedRange => WireError::Text(error.to_string()),
+        E::ApiVersion { .. } => WireError::text(ErrorCode::ApiVersionMismatch, error),
+        E::NoTransactions => WireError::text(ErrorCode::NoTransactions, error),
+        E::KeyMode => WireError::text(ErrorCode::MissingKeyspace, error),
+        E::BrokenHistory { .. } | E::BrokenIncrement { .. } => WireError::text(ErrorCode::BrokenHistory, error),
+        E::Level(_) => WireError::text(ErrorCode::LevelTooLow, error),
+        E::Flashback(_) | E::Panicked(_) | E::LimitExceeded(_) | E::InvertedRange => WireError::Text(error.to_string()),
     }
 }
 
@@ -259,7 +262,7 @@ pub fn of_region(error: kv::Error, kind: OpKind) -> WireError {
             wire.flashback_not_prepared = Some(errorpb::FlashbackNotPrepared { region_id: region.0 });
         }
         // Every client would retry a region error.
-        E::Fenced | E::FenceLost => return WireError::Text(wire.message),
+        E::Fenced | E::FenceLost => return WireError::text(ErrorCode::Fenced, wire.message),
         E::DiskFull { store } => {
             wire.disk_full = Some(errorpb::DiskFull {
                 store_id: vec![store],
@@ -269,18 +272,18 @@ pub fn of_region(error: kv::Error, kind: OpKind) -> WireError {
         E::Busy { reason } => wire.server_is_busy = Some(busy(reason)),
         E::StaleCommand => match kind {
             OpKind::Read | OpKind::Write => wire.stale_command = Some(errorpb::StaleCommand {}),
-            OpKind::Swap => return WireError::Text(UNDETERMINED.into()),
+            OpKind::Swap => return WireError::text(ErrorCode::Undetermined, UNDETERMINED),
         },
         E::Deadline => match kind {
             OpKind::Read => wire.server_is_busy = Some(busy(DEADLINE)),
             OpKind::Write => return WireError::Undetermined,
-            OpKind::Swap => return WireError::Text(UNDETERMINED.into()),
+            OpKind::Swap => return WireError::text(ErrorCode::Undetermined, UNDETERMINED),
         },
         // Another store will lead soon.
         E::Shutdown => match kind {
             OpKind::Read => wire.stale_command = Some(errorpb::StaleCommand {}),
             OpKind::Write => return WireError::Undetermined,
-            OpKind::Swap => return WireError::Text(UNDETERMINED.into()),
+            OpKind::Swap => return WireError::text(ErrorCode::Undetermined, UNDETERMINED),
         },
     }
     WireError::Region(Box::new(wire))
@@ -295,7 +298,58 @@ fn busy(reason: &str) -> errorpb::ServerIsBusy {
 
 #[cfg(test)]
 mod tests {
+    use base::{ClusterLevel, Ts};
+    use proto::ferrite_raft::Cause;
+
     use super::*;
+
+    /// Checks the code that current clients read, and the wording that released ones match.
+    fn assert_code(error: impl Into<WireError>, code: ErrorCode) {
+        let message = match error.into() {
+            WireError::Text(text) => text,
+            WireError::Key(error) => error.abort,
+            other => panic!("expected an error text, got {other:?}"),
+        };
+        let (text, attached) = ErrorCode::detach(&message);
+        assert_eq!((attached, ErrorCode::decode(text)), (Some(code), code), "{message}");
+    }
+
+    #[test]
+    fn errors_have_a_code_and_their_released_wording() {
+        use transaction::Error as E;
+        let (ts, at, cause) = (Ts(1), Ts(2), Cause::Restore);
+        let (store, request) = ("V1", 2);
+        let disk_full = || engine::Error::DiskFull { dir: "data".into() };
+        let level = ClusterLevel::V0_5.require(ClusterLevel::V0_6, "a feature");
+        assert_code(E::Level(level.expect_err("a lower level")), ErrorCode::LevelTooLow);
+        assert_code(E::ApiVersion { store, request }, ErrorCode::ApiVersionMismatch);
+        assert_code(E::NoTransactions, ErrorCode::NoTransactions);
+        assert_code(E::KeyMode, ErrorCode::MissingKeyspace);
+        assert_code(E::BrokenHistory { ts, cause, at }, ErrorCode::BrokenHistory);
+        assert_code(E::BrokenIncrement { base_ts: ts, cause, at }, ErrorCode::BrokenHistory);
+        assert_code(raw::Error::ApiVersion { store, request }, ErrorCode::ApiVersionMismatch);
+        assert_code(raw::Error::Engine(disk_full()), ErrorCode::StoreFailure);
+        assert_code(of_region(kv::Error::Fenced, OpKind::Write), ErrorCode::Fenced);
+        assert_code(of_region(kv::Error::FenceLost, OpKind::Write), ErrorCode::Fenced);
+        assert_code(of_region(kv::Error::Deadline, OpKind::Swap), ErrorCode::Undetermined);
+        let (start_ts, key) = (ts, || txn::Key::from_user(b"k"));
+        for (error, code) in [
+            (
+                txn::Error::PessimisticLockNotFound { start_ts, key: key() },
+                ErrorCode::LockLost,
+            ),
+            (
+                txn::Error::PessimisticLockRolledBack { start_ts, key: key() },
+                ErrorCode::LockLost,
+            ),
+            (txn::Error::LockKindMismatch { start_ts, key: key() }, ErrorCode::LockLost),
+            (txn::Error::BelowSafePoint { ts, safe_point: at }, ErrorCode::BelowSafePoint),
+            (txn::Error::Corrupt { what: "lock" }, ErrorCode::StoreFailure),
+            (txn::Error::Engine(disk_full()), ErrorCode::StoreFailure),
+        ] {
+            assert_code(E::Txn(error), code);
+        }
+    }
 
     #[test]
     fn clients_retry_a_read_of_a_corrupt_block() {

@@ -1,6 +1,6 @@
 //! [`Error`]: why a transactional request failed.
 //!
-//! Clients decode some of these messages with `client::AbortKind`, so their wording is part of the protocol.
+//! Released clients match the wording of some of these messages; see `proto::error_code`.
 
 use base::Ts;
 use bytes::Bytes;

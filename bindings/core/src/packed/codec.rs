@@ -5,7 +5,7 @@
 //!
 //! A frame starts with the `length: u32` of the rest, `id: u64` and `status: u8`. Status 0 is followed by `kind: u8` and the
 //! fields that [`Writer::reply`] lists. Any other status is a failure class, and is followed by `message: text, hint: text,
-//! retryable: u8, key: optional bytes, receipt: u64` (0 for none) and `token: optional text`.
+//! retryable: u8, key: optional bytes, receipt: u64` (0 for none), `token: optional text` and `reason: optional text`.
 
 use std::time::Duration;
 
@@ -373,5 +373,6 @@ impl<'a> Writer<'a> {
         self.optional_bytes(failure.key.as_deref());
         self.u64(failure.receipt.as_ref().map_or(0, Receipt::number));
         self.optional_bytes(failure.token.as_deref().map(str::as_bytes));
+        self.optional_bytes(failure.reason.map(str::as_bytes));
     }
 }

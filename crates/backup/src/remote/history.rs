@@ -1,6 +1,7 @@
 //! What the [`breaks`](super::breaks) in history and the write fences mean for a backup, a restore and a flashback.
 
 use base::Ts;
+use proto::error_code::ErrorCode;
 use storage::ApiVersion;
 
 use super::breaks::{Break, History};
@@ -32,7 +33,7 @@ pub fn unfinished_restore(api: ApiVersion, open: &Break) -> String {
     )
 }
 
-/// Returns true if a store has rejected a read because of a break. Its response carries only the message.
+/// Returns true if a store has rejected a read because of a break.
 pub fn is_broken_read(error: &Error) -> bool {
-    matches!(error, Error::Rpc { message, .. } if message.contains("changed their history"))
+    matches!(error, Error::Rpc { message, .. } if ErrorCode::decode(message) == ErrorCode::BrokenHistory)
 }

@@ -18,7 +18,7 @@ use super::Router;
 use crate::Error;
 use crate::cache::{Region, Step};
 use crate::call::Call;
-use crate::error::AbortKind;
+use crate::error::ErrorCode;
 use crate::error::{is_rejection, was_not_sent};
 use crate::metrics::RequestOutcome;
 use crate::request::{Command, Effect, Request, Response};
@@ -222,7 +222,7 @@ impl Router {
                     self.on_region_error(call, region, store, effect, &error).await
                 }
                 Failure::Refused(message) => {
-                    if effect == Effect::WriteOnce && AbortKind::decode(&message) == AbortKind::Undetermined {
+                    if effect == Effect::WriteOnce && ErrorCode::decode(&message) == ErrorCode::Undetermined {
                         call.on_undetermined();
                     }
                     Err(call.failed(Error::Refused { message }))

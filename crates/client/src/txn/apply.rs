@@ -21,7 +21,7 @@ pub use self::batch::{Check, Mutation};
 use self::reserved::Starts;
 use super::{Entry, Isolation, TxnClient};
 use crate::call::Call;
-use crate::{CommitToken, Error, KeyRange};
+use crate::{CommitToken, Error, ErrorCode, KeyRange};
 
 /// The result of [`TxnClient::apply`].
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -126,11 +126,11 @@ impl TxnClient {
     }
 }
 
-/// Reports that the mutation at `index` cannot be combined with its key's value. [`crate::AbortKind`] matches the text.
+/// Reports that the mutation at `index` cannot be combined with its key's value.
 fn counter_error(index: usize, error: CounterError) -> Error {
-    let message = match error {
-        CounterError::NotNumeric => format!("mutation {index} met a value that is not a counter: {error}"),
-        CounterError::Overflow => format!("mutation {index} would overflow its counter: {error}"),
+    let (code, what) = match error {
+        CounterError::NotNumeric => (ErrorCode::NotNumeric, "met a value that is not a counter"),
+        CounterError::Overflow => (ErrorCode::Overflow, "would overflow its counter"),
     };
-    Error::Refused { message }
+    Error::refused(code, format!("mutation {index} {what}: {error}"))
 }

@@ -4,7 +4,7 @@ use base::Ts;
 use bytes::Bytes;
 use proto::kvrpcpb;
 
-use crate::error::AbortKind;
+use crate::error::ErrorCode;
 use crate::keys::KeyForm;
 use crate::{Error, WaitFor};
 
@@ -61,8 +61,8 @@ impl KeyFailure {
         }
         match error.assertion_failed {
             Some(failed) => KeyFailure::Aborted(format!("an assertion failed: {:?}", failed.assertion())),
-            None => match AbortKind::decode(&error.abort) {
-                AbortKind::LockLost | AbortKind::BelowSafePoint | AbortKind::BrokenHistory => KeyFailure::Aborted(error.abort),
+            None => match ErrorCode::decode(&error.abort) {
+                ErrorCode::LockLost | ErrorCode::BelowSafePoint | ErrorCode::BrokenHistory => KeyFailure::Aborted(error.abort),
                 _ => KeyFailure::Refused(error.abort),
             },
         }
@@ -111,10 +111,8 @@ fn aborted(start_ts: Ts, message: &str) -> Error {
 
 /// Returns the error of a commit that aborts because waiting for `lock` could deadlock.
 pub(crate) fn yielded(start_ts: Ts, lock: &kvrpcpb::LockInfo) -> Error {
-    aborted(
-        start_ts,
-        &format!("yielded to transaction {}, which holds a lock", lock.lock_version),
-    )
+    let text = format!("yielded to transaction {}, which holds a lock", lock.lock_version);
+    aborted(start_ts, &ErrorCode::Conflict.attach(text))
 }
 
 /// Returns the error for being blocked by `lock`.

@@ -4,8 +4,8 @@
 use base::ClusterLevel;
 
 use super::Core;
-use crate::Error;
 use crate::call::Call;
+use crate::{Error, ErrorCode};
 
 impl Core {
     /// Returns a level that the cluster has reached. The level never falls, so PD is asked only while it is below `wanted`.
@@ -22,7 +22,7 @@ impl Core {
         let required = self.level(call, level).await?.require(level, feature);
         required.map_err(|error| Error::Refused {
             message: if self.router.pd.is_ferrite() {
-                error.to_string()
+                ErrorCode::LevelTooLow.attach(error)
             } else {
                 format!("only Ferrite supports {feature}")
             },

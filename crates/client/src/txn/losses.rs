@@ -59,7 +59,7 @@ impl End {
     /// Ends the transaction if `error` tells the caller to run it again.
     pub fn on_error(&self, error: &Error) {
         if error.hint() == Hint::RetryTransaction {
-            self.0.ended.get_or_init(|| base::log::chain(error).to_string());
+            self.0.ended.get_or_init(|| describe(error));
         } else if error.hint() == Hint::Retry {
             self.0.had_temporary.store(true, Ordering::Relaxed);
         }
@@ -85,7 +85,7 @@ impl Losses {
             && !error.is_rejection()
         {
             self.end.on_error(error);
-            self.lost.push((write, Some(base::log::chain(error).to_string())));
+            self.lost.push((write, Some(describe(error))));
         }
         outcome
     }
@@ -105,6 +105,11 @@ impl Losses {
             None => "one of its writes or locks was cancelled or timed out".to_owned(),
         })
     }
+}
+
+/// Returns the end of the commit's message. It keeps the code, so that the commit after a conflict fails as a conflict too.
+fn describe(error: &Error) -> String {
+    error.code().attach(base::log::chain(error))
 }
 
 #[cfg(test)]
@@ -135,6 +140,20 @@ mod tests {
         put(&mut losses, "1", Err(Error::AlreadyExists { key: key.clone() }));
         put(&mut losses, "2", Err(Error::Locked { key, holder }));
         assert_eq!(losses.obstacle(), None);
+    }
+
+    #[test]
+    fn the_commit_after_a_conflict_is_a_conflict() {
+        let mut losses = Losses::default();
+        let conflict = Error::WriteConflict {
+            start_ts: Ts(1),
+            conflict_ts: Ts(2),
+            conflict_commit_ts: Ts(3),
+            key: "key".into(),
+        };
+        put(&mut losses, "1", Err(conflict));
+        let (start_ts, message) = (Ts(1), losses.obstacle().expect("it has ended"));
+        assert!(Error::Aborted { start_ts, message }.is_conflict());
     }
 
     #[test]

@@ -26,10 +26,10 @@ use futures::{StreamExt, TryStreamExt, stream};
 
 use super::reads::{Seen, Validation, find};
 use super::{Core, Snapshot};
-use crate::Error;
 use crate::call::Call;
 use crate::keys::KeyRange;
 use crate::scan::{Cursor, ScanOptions};
+use crate::{Error, ErrorCode};
 
 /// The ranges that are read at the same time.
 const AT_ONCE: usize = 16;
@@ -112,9 +112,8 @@ impl Validator<'_> {
         for (index, (key, condition)) in guards.iter().enumerate() {
             if !condition.holds(find(&pairs, key).map(|pair| (&pair.value[..], Ts(pair.commit_ts)))) {
                 runtime::reach("guard_failed");
-                // `AbortKind` matches the text.
                 let message = format!("guard {index} does not hold at the commit, so nothing was written");
-                return Err(Error::Refused { message });
+                return Err(Error::refused(ErrorCode::GuardFailed, message));
             }
         }
         for (key, seen) in keys {

@@ -1,6 +1,7 @@
 //! The ways to put a failure into the fields of a response that clients check. The column `errors` of [`net::rpcs::tikv`] names
 //! one of these functions for each RPC.
 
+use proto::error_code::ErrorCode;
 use proto::errorpb;
 use proto::kvrpcpb::{KeyError, KvPair, LockInfo};
 use storage::error::{UNDETERMINED, WireError};
@@ -111,7 +112,7 @@ fn into_text(error: WireError) -> String {
     match error {
         WireError::Region(error) => error.message,
         WireError::Text(text) => text,
-        WireError::Undetermined => UNDETERMINED.into(),
+        WireError::Undetermined => ErrorCode::Undetermined.attach(UNDETERMINED),
         WireError::Key(error) if error.abort.is_empty() => format!("{error:?}"),
         WireError::Key(error) => error.abort,
     }

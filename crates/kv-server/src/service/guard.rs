@@ -18,6 +18,7 @@ use engine::kv;
 use net::access::TenantRule;
 use net::limits;
 use net::tenants::{Caller, Registry, Rights, Rules, Tenant, keyspace_of};
+use proto::error_code::ErrorCode;
 use proto::errorpb;
 use proto::ferrite_tenant::{self, Access};
 use proto::kvrpcpb::{Mutation, Op};
@@ -337,14 +338,16 @@ impl Rejection {
     fn into_wire(self, tenant: Option<&Tenant>, action: fn() -> String, needs_region_error: bool) -> WireError {
         let count = |reason| REJECTED.with_label_values(&[reason]).inc();
         let message = match self {
-            Rejection::Denied(lacks) => tenant.expect("only tenants are denied").deny(&action(), lacks),
+            Rejection::Denied(lacks) => {
+                ErrorCode::NoGrant.attach(tenant.expect("only tenants are denied").deny(&action(), lacks))
+            }
             Rejection::Closed(message) => {
                 count("keyspace_state");
                 message
             }
             Rejection::Full(message) => {
                 count("space_quota");
-                message
+                ErrorCode::NoSpace.attach(message)
             }
             Rejection::Busy => {
                 count("rate_quota");

@@ -6,7 +6,8 @@ use std::time::Duration;
 use base::metrics::{counter, counters, gauge, latencies};
 use base::{MonoTime, RegionId, runtime};
 use prometheus::{Histogram, IntCounter, IntCounterVec, IntGauge};
-use storage::error::{UNDETERMINED, WireError};
+use proto::error_code::ErrorCode;
+use storage::error::WireError;
 use storage::trace::Trace;
 
 use super::methods::Method;
@@ -87,7 +88,7 @@ fn unserved_cause(error: &WireError) -> Option<&'static str> {
     match error {
         WireError::Undetermined => Some("undetermined"),
         // A compare-and-swap reports its unknown outcome as text.
-        WireError::Text(text) if text == UNDETERMINED => Some("undetermined"),
+        WireError::Text(text) if ErrorCode::decode(text) == ErrorCode::Undetermined => Some("undetermined"),
         WireError::Region(error) if error.disk_full.is_some() => Some("disk_full"),
         WireError::Region(error) if error.server_is_busy.is_some() => Some("busy"),
         WireError::Region(error) => error.not_leader.as_ref()?.leader.is_none().then_some("no_leader"),

@@ -85,7 +85,7 @@ pub enum Error {
     InvertedRange,
     #[error("cannot flash back the region: {0}")]
     Flashback(String),
-    // Clients match "changed their history". Released ones match "begin anew", after which they run a transaction again.
+    // Released clients match "changed their history" or "begin anew", after which they run a transaction again.
     #[error(
         "the keys cannot be read at timestamp {ts}, because {cause} at {at} has changed their history: begin anew with a newer \
          timestamp"

@@ -419,9 +419,7 @@ impl From<client::Error> for Abort {
             (_, Hint::Undetermined) => Error::Undetermined.into(),
             _ if error.abort_kind() == Some(AbortKind::NoTransactions) => Error::NoTransactions.into(),
             _ if error.abort_kind() == Some(AbortKind::StoreFailure) => Error::Unavailable(text()).into(),
-            (client::Error::Aborted { message, .. }, _) if message.contains("permission denied") => {
-                Error::Rejected(text()).into()
-            }
+            _ if error.code() == AbortKind::NoGrant => Error::Rejected(text()).into(),
             (client::Error::WriteConflict { key, .. } | client::Error::Deadlock { key, .. }, _) => {
                 Abort::Conflict(Some(key.clone()))
             }

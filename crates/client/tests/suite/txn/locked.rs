@@ -96,6 +96,7 @@ async fn an_optimistic_commit_yields_to_a_younger_pessimistic_transaction() {
     };
     let (outcome, ()) = tokio::join!(optimistic.commit(), rival);
     assert!(matches!(outcome, Err(Error::Aborted { .. })), "{outcome:?}");
+    assert!(outcome.is_err_and(|error| error.is_conflict()));
     client.settled().await;
     assert!(fake.mvcc().locks().is_empty());
 }

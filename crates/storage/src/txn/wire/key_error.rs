@@ -1,6 +1,7 @@
 //! Converts transaction errors to the `KeyError` of the wire.
 
 use proto::deadlock;
+use proto::error_code::ErrorCode;
 use proto::kvrpcpb::{self as wire, KeyError};
 use txn::command::Assertion;
 use txn::error::ConflictReason;
@@ -10,7 +11,7 @@ pub fn key_error(error: txn::Error) -> KeyError {
     let text = error.to_string();
     try_key_error(error, text).unwrap_or_else(|corrupt| {
         tracing::error!(error = %base::log::chain(&corrupt), "stored data is corrupt");
-        abort(corrupt.to_string())
+        abort(ErrorCode::StoreFailure.attach(corrupt))
     })
 }
 
@@ -88,15 +89,21 @@ fn try_key_error(error: txn::Error, text: String) -> txn::Result<KeyError> {
                 existing_commit_ts: existing_commit_ts.0,
             });
         }
-        E::PessimisticLockNotFound { .. } => wire_error.abort = format!("PessimisticLockNotFound: {text}"),
-        E::PessimisticLockRolledBack { .. } => wire_error.abort = format!("PessimisticLockRolledBack: {text}"),
-        E::LockKindMismatch { .. } => wire_error.abort = format!("LockTypeNotMatch: {text}"),
+        E::PessimisticLockNotFound { .. } => wire_error.abort = lock_lost("PessimisticLockNotFound", &text),
+        E::PessimisticLockRolledBack { .. } => wire_error.abort = lock_lost("PessimisticLockRolledBack", &text),
+        E::LockKindMismatch { .. } => wire_error.abort = lock_lost("LockTypeNotMatch", &text),
         E::Committed { .. } => wire_error.abort = format!("Committed: {text}"),
-        E::Invalid { .. } | E::TsTooLarge { .. } | E::BelowSafePoint { .. } => wire_error.abort = text,
+        E::Invalid { .. } | E::TsTooLarge { .. } => wire_error.abort = text,
+        E::BelowSafePoint { .. } => wire_error.abort = ErrorCode::BelowSafePoint.attach(text),
         E::Engine(_) | E::Corrupt { .. } => return Err(error),
         E::Region { .. } => unreachable!("a region error is not a key error"),
     }
     Ok(wire_error)
+}
+
+/// TiKV's clients match `name`.
+fn lock_lost(name: &str, text: &str) -> String {
+    ErrorCode::LockLost.attach(format_args!("{name}: {text}"))
 }
 
 fn deadlock_of(error: txn::Error) -> txn::Result<wire::Deadlock> {
