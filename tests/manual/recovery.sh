@@ -13,9 +13,10 @@ install_command() {
 use_default_keyspace() {
   [[ $API == v2 ]] || return 0
   install_command ferrite <<EOF
-case \$2 in
+[[ \$2 == data ]] && verb=\$3 || verb=\$2
+case \$verb in
   migrate) set -- "\$@" --from-keyspace DEFAULT --keyspace DEFAULT ;;
-  get | put | del-range | scan | apply | import | export | flashback | restore) set -- "\$@" --keyspace DEFAULT ;;
+  get | put | del | scan | apply | import | export | flashback | restore) set -- "\$@" --keyspace DEFAULT ;;
 esac
 exec '$(command -v ferrite)' "\$@"
 EOF

@@ -10,7 +10,7 @@ use futures::TryStreamExt;
 use crate::Args;
 
 /// The limit on a lookup, which may meet a lock or a long run of deleted keys.
-const TIMEOUT: Duration = Duration::from_secs(1);
+const TIMEOUT: Duration = Duration::from_secs(2);
 const FIRST_KEY: ScanOptions = ScanOptions {
     limit: 1,
     reverse: false,

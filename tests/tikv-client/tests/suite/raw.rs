@@ -194,6 +194,10 @@ async fn raw_api_of_keyspaces() {
     let client = connect_with(&cluster, Config::default().with_default_keyspace()).await;
     raw_api(&client).await;
     time_to_live(&client).await;
+    // Raw keys are never in the last region, so a scan may request more pairs than exist.
+    client.put("only/1".to_owned(), "v").await.expect("put");
+    let pairs = client.scan("only/".to_owned().."only0".to_owned(), 10).await;
+    assert_eq!(pairs.expect("scan").len(), 1);
     let plain = connect(&cluster).await;
     let refused = plain.get("k".to_owned()).await.expect_err("a client of V1");
     assert!(refused.to_string().contains("store holds data of API V2"), "{refused}");

@@ -11,6 +11,8 @@ use test_cluster::{Cluster, TIMEOUT};
 
 use super::{ctl, try_ctl};
 
+const ANNOUNCE: &str = "echo $FERRITE_LOCK_TOKEN $FERRITE_LOCK_GUARD";
+
 /// A running `ferrite ctl lock`. Its script ends with its input.
 struct Holder {
     process: Child,
@@ -21,10 +23,14 @@ struct Holder {
 
 impl Holder {
     fn start(cluster: &Cluster, name: &str, ttl: &str) -> Holder {
+        Holder::run(cluster, name, ttl, &format!("{ANNOUNCE}; read line; exit 7"))
+    }
+
+    fn run(cluster: &Cluster, name: &str, ttl: &str, script: &str) -> Holder {
         let mut command = Command::new(test_cluster::ferrite());
         command.args(["ctl", "--timeout", "60s", "--pd-addr", &cluster.endpoints()[0]]);
         command.args(["lock", name, "--ttl", ttl, "--value", "ada", "--", "sh", "-c"]);
-        command.arg("echo $FERRITE_LOCK_TOKEN $FERRITE_LOCK_GUARD; read line; exit 7");
+        command.arg(script);
         let mut process = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
         let (mut output, mut line) = (BufReader::new(process.stdout.take().unwrap()), String::new());
         output.read_line(&mut line).unwrap();
@@ -64,6 +70,7 @@ async fn a_lock_has_one_holder_at_a_time() {
     };
     let client = TxnClient::connect(&cluster.endpoints(), options).await.unwrap();
     check_scripts(&cluster);
+    check_workers(&cluster);
     check_paused_holder(&cluster, &client).await;
     check_renewal(&client).await;
     check_guarded_counter(&cluster, &client).await;
@@ -87,6 +94,20 @@ fn check_scripts(cluster: &Cluster) {
         holder.signal(signal);
         assert_eq!(holder.exit_code(), expected);
     }
+}
+
+/// The worker ignores SIGTERM, and has left the script's session. It keeps the output open, so `exit_code` waits for it.
+fn check_workers(cluster: &Cluster) {
+    let script = format!("setsid sh -c 'trap \"\" TERM; {ANNOUNCE}; read line'; exit 7");
+    let mut holder = Holder::run(cluster, "work", "1h", &script);
+    holder.signal(Signal::TERM);
+    assert_eq!(try_ctl(cluster, "lock work --wait 300ms -- sh -c :").status.code(), Some(1));
+    holder.process.stdin.take();
+    assert_eq!(holder.exit_code(), Some(143));
+
+    let mut holder = Holder::run(cluster, "work", "1h", &script);
+    holder.signal(Signal::KILL);
+    assert_eq!(holder.exit_code(), None);
 }
 
 async fn check_paused_holder(cluster: &Cluster, client: &TxnClient) {

@@ -38,6 +38,40 @@ fn one_default_server() {
             .iter()
             .all(|keyspace| keyspace["name"] != "shop")
     );
+    check_hints(&cluster);
+}
+
+fn check_hints(cluster: &Cluster) {
+    for (line, code, stdout, hint) in [
+        ("put raw 0 --expect-absent", 0, "", None),
+        ("put raw 1 --expect 0", 0, "", None),
+        ("put --txn txn 2", 0, "", None),
+        ("get txn", 1, "", Some("add --txn")),
+        ("scan --prefix t", 0, "", Some("add --txn")),
+        ("del txn", 0, "", Some("add --txn")),
+        ("del --prefix t --yes", 0, "", Some("add --txn")),
+        ("get --txn raw", 1, "", Some("omit --txn")),
+        ("scan --txn --prefix r", 0, "", Some("omit --txn")),
+        ("del --txn raw", 0, "", Some("omit --txn")),
+        ("del raw --expect 0", 1, "1\n", None),
+        ("get tx", 1, "", None),
+        ("put txn 3", 0, "", None),
+        ("del txn", 0, "", None),
+        ("scan --txn", 0, "txn\t2\n", None),
+    ] {
+        let output = cluster.ctl(&Vec::from_iter(line.split(' ')));
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        assert_eq!(
+            (output.status.code(), &output.stdout[..]),
+            (Some(code), stdout.as_bytes()),
+            "{line}"
+        );
+        assert_eq!(
+            stderr.split_once("key does: ").map(|(_, advice)| advice.trim()),
+            hint,
+            "{line}"
+        );
+    }
 }
 
 #[test]

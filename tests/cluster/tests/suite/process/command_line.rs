@@ -44,8 +44,11 @@ fn the_hint_for_tikvs_pd_flag_is_join() {
 fn completions_include_the_flags() {
     for shell in ["bash", "zsh", "fish"] {
         let output = run(&["completions", shell]);
-        for word in ["check-config", "safe-to-stop", "remove-region"] {
+        for word in ["check-config", "safe-to-stop", "remove-region", "placement"] {
             assert!(stdout(&output).contains(word), "{shell}: {word}");
+        }
+        for hidden in ["del-range", "supervise"] {
+            assert!(!stdout(&output).contains(hidden), "{shell}: {hidden}");
         }
     }
 }
