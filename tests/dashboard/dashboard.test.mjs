@@ -107,6 +107,15 @@ describe('three nodes', () => {
     await tab.page.getByText('11 of 100').waitFor();
   });
 
+  it('show a role other than primary in the header', async test => {
+    const overview = await (await fetch(`${cluster.nodes[0].url}dashboard/api/overview`)).json();
+    assert.equal(overview.role, 'primary');
+    await tab.page.locator('#role').waitFor({ state: 'hidden' });
+    await tab.page.route('**/api/overview*', route => route.fulfill({ json: { ...overview, role: 'standby' } }));
+    test.after(() => tab.page.unrouteAll({ behavior: 'wait' }));
+    await tab.page.locator('#role', { hasText: 'standby' }).waitFor();
+  });
+
   it('say that keyspaces require API V2', async () => {
     await tab.go('Keyspaces');
     await tab.find('Keyspaces', 'Keyspaces require API V2');

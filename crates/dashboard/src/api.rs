@@ -108,6 +108,7 @@ async fn overview(State(collector): Shared) -> Result<Json<Value>, Error> {
         "cluster_id": collector.pd.cluster().to_string(),
         "time_ms": cluster.time_ms,
         "health": cluster.health(),
+        "role": topology.jobs.role,
         "stores": stores.collect::<Value>(),
         "members": members.collect::<Value>(),
         "broken_links": cluster.listed_links(),

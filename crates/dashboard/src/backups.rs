@@ -114,6 +114,7 @@ fn windows(schedule: &Schedule, shown: &BTreeSet<u32>) -> impl Iterator<Item = V
             "schedule": schedule.name,
             "location": schedule.location_of(window),
             "is_log": window.backup.is_empty(),
+            "is_incremental": window.is_incremental,
             "from_ms": window.from_ms,
             "to_ms": window.to_ms,
             "is_whole_cluster": window.is_whole_cluster,

@@ -24,7 +24,7 @@
  * @typedef {{regions: number, bytes: number, regions_blocked: number, seconds_left: number | null}} Repair
  * @typedef {{cluster_id: string, time_ms: number, health: Health, stores: Store[], members: Member[], regions: number,
  *   regions_down: number, regions_lacking: number, faults: Fault[], operator_count: number, operators: Operator[],
- *   backup_age_ms_max?: number | null,
+ *   backup_age_ms_max?: number | null, role?: string | null,
  *   last_backup_ms: number | null, broken_links?: BrokenLink[], zones?: Zone[], repair?: Repair}} Overview
  *
  * @typedef {{start_ms: number, step_ms: number, slots: number}} Timeline
@@ -51,7 +51,7 @@
  *   keep_ms: number | null, is_encrypted: boolean, last_backup_ms: number | null, next_backup_ms: number | null,
  *   listed_ms: number | null, problems: string[]}} Schedule
  * @typedef {{schedule: string, location: string, is_log: boolean, from_ms: number, to_ms: number, is_whole_cluster: boolean,
- *   keyspace_ids: number[]}} RestoreWindow
+ *   keyspace_ids: number[], is_incremental?: boolean}} RestoreWindow
  * @typedef {{schedule: string, task: string, state: string, agent: string, started_ms: number, ended_ms: number | null,
  *   error: string}} Run
  * @typedef {{now_ms: number, keyspace_count: number, keyspaces: Tenant[], schedules: Schedule[], windows: RestoreWindow[],

@@ -55,6 +55,9 @@ const refreshHeader = async () => {
   });
   const { verdict } = overview.health;
   if (byId('verdict').textContent !== verdict) byId('verdict').replaceChildren(badge(TONES[verdict], verdict));
+  const role = overview.role ?? 'primary';
+  byId('role').replaceChildren(badge(role === 'fenced' ? 'warn' : 'info', role));
+  byId('role').hidden = role === 'primary';
   byId('updated').textContent = `Cluster ${overview.cluster_id} · ${format.clock(overview.time_ms)}`;
   return overview;
 };

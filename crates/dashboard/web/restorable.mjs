@@ -42,8 +42,8 @@ const timeline = (windows, startMs, endMs, select) => {
   const timeAt = (/** @type {number} */ share) => Math.round(startMs + share * (endMs - startMs));
   const marks = windows
     .filter(window => window.to_ms >= startMs)
-    .map(({ is_log, from_ms, to_ms }) =>
-      styled(el('i', is_log ? 'log' : 'backup'), {
+    .map(({ is_log, is_incremental, from_ms, to_ms }) =>
+      styled(el('i', is_log ? 'log' : `backup ${is_incremental ? 'incremental' : 'full'}`), {
         left: `${percent(from_ms)}%`,
         width: `${percent(to_ms) - percent(from_ms)}%`,
       }),
@@ -78,7 +78,8 @@ export const timelines = (backups, params, spanMs) => {
   const rows = [null, ...keyspaces].map(scope => ({ scope, windows: windowsOf(backups, scope) }));
   const legend = row(
     swatch('teal', 'Any time, from the log'),
-    swatch('text', 'Verified backup'),
+    swatch('text', 'Full backup'),
+    swatch('orange', 'Incremental backup'),
     swatch('line', 'Not restorable'),
   );
   legend.classList.add('legend');
@@ -117,12 +118,14 @@ export const answer = (backups, scope, ms) => {
   const spans = windows
     .filter(window => window.is_log)
     .map(({ from_ms, to_ms }) => `${format.dateTime(from_ms)} to ${format.dateTime(to_ms)}`);
+  const increments = windows.filter(window => window.is_incremental).length;
+  const verified = `${windows.length - spans.length}${increments ? ` (${increments} incremental)` : ''}`;
   const body = el(
     'div',
     'answer',
     el('p', '', el('b', '', text), ' ', muted('Click a timeline to choose another time.')),
     el('p', 'command', el('code', '', [...words, '--dry-run'].map(quoted).join(' '))),
-    el('p', 'muted', `Verified backups: ${windows.length - spans.length}. Log: ${spans.join('; ') || 'none'}.`),
+    el('p', 'muted', `Verified backups: ${verified}. Log: ${spans.join('; ') || 'none'}.`),
   );
   return card(title, `Schedule ${chosen.window.schedule}, as listed at ${format.dateTime(schedule?.listed_ms)}`, body);
 };

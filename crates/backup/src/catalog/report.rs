@@ -36,6 +36,7 @@ fn of_backup(entry: &Entry) -> Option<Window> {
         backup: summary.location.rsplit('/').next()?.to_owned(),
         is_whole_cluster: summary.coverage == Coverage::default() && summary.incomplete_keyspaces.is_empty(),
         keyspace_ids,
+        is_incremental: summary.base.is_some(),
     })
 }
 
