@@ -164,7 +164,7 @@ impl<'a> Removal<'a> {
         let mut drained_to = Bytes::new();
         while let Some(store) = self.client.pd().stores(true).await?.iter().find(|store| store.id == id) {
             ensure!(store.state() != StoreState::Up, "the drain of store {id} was canceled");
-            // PD ends a drain only when the store itself confirms that it is empty. The first pass may have taken hours.
+            // Up to release 0.5.0, PD never ends the drain of a store that is down. The first pass may have taken hours.
             if self.is_drained(id, &mut drained_to).await? && self.is_drained(id, &mut Bytes::new()).await? {
                 let _rejected_after_a_recent_heartbeat = schedule::change(&self.client, Kind::LoseStore(id), TIMEOUT).await;
             }

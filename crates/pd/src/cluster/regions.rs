@@ -164,6 +164,8 @@ pub struct Directory {
     left: BTreeMap<StoreId, u64>,
     /// Stores whose load has changed.
     touched: Vec<StoreId>,
+    /// The key at which [`Directory::is_complete`] has last failed.
+    last_gap: Bytes,
 }
 
 /// The limit on the list of changed stores. The scheduler drains the list after each change.
@@ -209,6 +211,27 @@ impl Directory {
     /// Returns the number of regions that have reported since [`Directory::inherit`].
     pub fn reported_len(&self) -> usize {
         self.by_id.len() - self.inherited.len()
+    }
+
+    /// Returns true if every key is in a region that has reported. This visits all regions, but not while its last gap remains.
+    pub fn is_complete(&mut self) -> bool {
+        // A region with term 0 is known only from the bootstrap.
+        if !self.inherited.is_empty() || self.holding(&self.last_gap).is_none_or(|info| info.term == 0) {
+            return false;
+        }
+        let mut next = &Bytes::new();
+        for (start, id) in &self.by_start {
+            let info = &self.by_id[id];
+            if start != next || info.term == 0 {
+                break;
+            }
+            next = &info.region.end_key;
+            if next.is_empty() {
+                return true;
+            }
+        }
+        self.last_gap = next.clone();
+        false
     }
 
     /// Notes that all entries are from before this member's election.

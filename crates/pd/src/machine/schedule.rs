@@ -429,12 +429,29 @@ impl<T> Machine<T> {
             let store = Some(store.clone());
             return self.propose(Command::PutStore(record::PutStore { store }), None, effects);
         }
-        let is_empty = self.regions.load(id).regions == 0 && self.operators.moving(id).arriving == 0;
-        // The store must confirm that it is empty, because a new PD leader does not know all regions yet.
-        let reports_empty = self.heartbeats.last(id).is_some_and(|beat| beat.stats.region_count == 0);
-        if store.state() == StoreState::Offline && is_empty && reports_empty {
-            let kind = Some(Kind::RemoveStore(id.0));
-            self.propose(Command::Schedule(record::Schedule { kind }), None, effects);
+        self.maybe_remove_drained(now, id, effects);
+    }
+
+    /// Removes the draining stores that are empty. A new PD leader does not know all regions yet, so a store must confirm that in
+    /// its heartbeat. For one that is down, all regions must have reported instead.
+    fn maybe_remove_drained(&mut self, now: MonoTime, sender: StoreId, effects: &mut Effects<T>) {
+        let draining = self
+            .state
+            .stores
+            .iter()
+            .filter(|(_, store)| store.state() == StoreState::Offline);
+        let is_empty = |id: &StoreId| self.regions.load(*id).regions == 0 && self.operators.moving(*id).arriving == 0;
+        let empty = Vec::from_iter(draining.map(|(id, _)| *id).filter(is_empty));
+        for id in empty {
+            let is_confirmed = if id == sender {
+                self.heartbeats.last(id).is_some_and(|beat| beat.stats.region_count == 0)
+            } else {
+                !self.is_up(now, id) && self.regions.is_complete()
+            };
+            if is_confirmed {
+                let kind = Some(Kind::RemoveStore(id.0));
+                self.propose(Command::Schedule(record::Schedule { kind }), None, effects);
+            }
         }
     }
 }

@@ -100,6 +100,26 @@ fn a_drain_that_cannot_finish_is_rejected() {
 }
 
 #[test]
+fn the_drain_of_a_dead_store_ends_once_all_regions_have_reported_without_it() {
+    let (mut bench, info) = four_stores();
+    schedule(&mut bench, Kind::DrainStore(3)).expect("store 4 can take the replica");
+    bench.now = bench.now + Duration::from_secs(21);
+    let moved = [info.region.peers[0], info.region.peers[1], peer(410, 4)];
+    for (reported, state) in [
+        (info.region, StoreState::Offline),
+        // The keys from `m` on may still be on store 3.
+        (region(10, b"", b"m", 4, &moved), StoreState::Offline),
+        (region(12, b"t", b"", 4, &moved), StoreState::Offline),
+        (region(11, b"m", b"t", 4, &moved), StoreState::Tombstone),
+    ] {
+        bench.beat(heartbeat(reported, 6)).expect("a good report");
+        beat_of_store(&mut bench, 1, 3);
+        bench.settle();
+        assert_eq!(bench.must_store(3).store.state(), state);
+    }
+}
+
+#[test]
 fn a_rule_splits_regions_and_survives_a_restart() {
     let (mut bench, info) = four_stores();
     assert_eq!(faults(&mut bench), [] as [String; 0]);
