@@ -124,7 +124,10 @@ async fn check_fixture(release: &str, version: &str) {
         if version != "v1ttl" && matches!(release, "0.1.0" | "0.2.0") {
             check_watches(&txn).await;
         }
-        assert_eq!(cluster.nodes[0].regions(), 2);
+        // On API V2, PD adds a boundary after the raw keys.
+        let regions = if version == "v2" { 3 } else { 2 };
+        let has_all_regions = || cluster.nodes[0].regions() == regions;
+        cluster.wait_until("the store has all regions", has_all_regions).unwrap();
         assert_eq!(level(&cluster), level_of(release));
         cluster.nodes[0].kill();
     }

@@ -24,7 +24,8 @@ pub struct Steps {
 impl Steps {
     pub async fn of(secure: &Secure, name: &str, api_version: ApiVersion) -> Steps {
         let admin = secure.raw("ops", Api::V1).await;
-        let found = admin.pd().region(Bytes::new()).await.expect("a region");
+        // All transactional keys are in the last region.
+        let found = admin.pd().region(Bytes::from_static(b"z")).await.expect("a region");
         let (region, stores) = (found.region.expect("a region"), admin.pd().stores(true).await);
         let context = message!(Context {
             region_id: region.id,
