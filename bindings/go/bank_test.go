@@ -36,18 +36,19 @@ type transfer struct {
 // in a receipt, so the data shows how often it was committed.
 func TestBank(t *testing.T) {
 	t.Parallel()
-	t.Run("with markers", func(t *testing.T) { equal(t, runBank(t, "markers/"), 0) })
-	t.Run("without markers", func(t *testing.T) { equal(t, runBank(t, "") > 0, true) })
+	t.Run("with tokens", func(t *testing.T) { equal(t, runBank(t, withTokens, ""), 0) })
+	t.Run("with markers", func(t *testing.T) { equal(t, runBank(t, withoutTokens, "markers/"), 0) })
+	t.Run("without markers", func(t *testing.T) { equal(t, runBank(t, withoutTokens, "") > 0, true) })
 }
 
 // runBank returns the number of transfers that were reported as undetermined.
-func runBank(t *testing.T, markerPrefix string) (undetermined int) {
+func runBank(t *testing.T, as release, markerPrefix string) (undetermined int) {
 	t.Parallel()
 	ctx, cancel := context.WithTimeout(t.Context(), 10*time.Minute)
 	defer cancel()
 	server := ferritetest.Start(t)
 	direct, network := server.Open(t), &lossyNetwork{}
-	db := open(t, markerPrefix, proxy(t, server, network.handle), proxy(t, server, network.handle))
+	db := open(t, markerPrefix, proxy(t, server, as(network.handle)), proxy(t, server, as(network.handle)))
 	var balances [accounts]int64
 	for account := range balances {
 		balances[account] = must(direct.Apply(ctx, nil, ferrite.Add(accountKey(account), initialBalance))).Counters[0]

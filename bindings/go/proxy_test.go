@@ -8,6 +8,7 @@ import (
 	"errors"
 	"io"
 	"iter"
+	"maps"
 	"net/http"
 	"net/http/httptest"
 	"path"
@@ -25,6 +26,7 @@ type message struct {
 	ctx        context.Context
 	url, route string
 	body       []byte
+	headers    http.Header
 	isAnswered bool
 }
 
@@ -32,7 +34,7 @@ type message struct {
 func proxy(t *testing.T, server *ferritetest.Server, handle func(*message)) string {
 	listener := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		body, err := io.ReadAll(r.Body)
-		m := &message{w, r.Context(), "http://" + server.Endpoint + r.RequestURI, path.Base(r.URL.Path), body, false}
+		m := &message{w, r.Context(), "http://" + server.Endpoint + r.RequestURI, path.Base(r.URL.Path), body, r.Header.Clone(), false}
 		if err == nil {
 			handle(m)
 		}
@@ -43,6 +45,25 @@ func proxy(t *testing.T, server *ferritetest.Server, handle func(*message)) stri
 	t.Cleanup(listener.Close)
 	return listener.Listener.Addr().String()
 }
+
+// withoutTokens makes the server look like release 0.5.
+func withoutTokens(handle func(*message)) func(*message) {
+	return func(m *message) {
+		if m.headers.Del("Ferrite-Next-Token"); m.route == "token" {
+			m.answer(http.StatusNotFound, `{"error": {"code": "not_found", "message": "no such operation", "retryable": false}}`)
+		} else {
+			handle(m)
+		}
+	}
+}
+
+// withTokens is for tests that run with both kinds of server.
+func withTokens(handle func(*message)) func(*message) {
+	return handle
+}
+
+// A release is withTokens or withoutTokens.
+type release func(handle func(*message)) func(*message)
 
 func (m *message) isWrite() bool {
 	return m.route == "apply" || m.route == "commit"
@@ -55,7 +76,7 @@ func (m *message) has(text string) bool {
 // open sends the request to the server.
 func (m *message) open(ctx context.Context) *http.Response {
 	request := must(http.NewRequestWithContext(ctx, http.MethodPost, m.url, bytes.NewReader(m.body)))
-	request.Header.Set("Content-Type", "application/json")
+	request.Header = m.headers
 	response, err := http.DefaultClient.Do(request)
 	if err != nil {
 		panic(http.ErrAbortHandler)
@@ -77,7 +98,10 @@ func (m *message) answer(status int, body string) {
 }
 
 func (m *message) forward() {
-	m.answer(m.deliver())
+	response := m.open(context.Background())
+	defer response.Body.Close()
+	maps.Copy(m.Header(), response.Header)
+	m.answer(response.StatusCode, string(must(io.ReadAll(response.Body))))
 }
 
 func open(t *testing.T, markerPrefix string, endpoints ...string) *ferrite.DB {

@@ -22,6 +22,7 @@ import (
 
 const (
 	committedBody    = `{"outcome": "committed", "commit_ts": "7"}`
+	noTokensBody     = `{"error": {"code": "refused", "reason": "level_too_low", "retryable": false}}`
 	undeterminedBody = `{"error": {"code": "undetermined", "message": "the outcome is unknown", "retryable": false, "token": "t1"}}`
 )
 
@@ -33,7 +34,7 @@ func (link slowLink) Read(buffer []byte) (int, error) {
 	return link.Reader.Read(buffer[:min(len(buffer), 1000)])
 }
 
-// A node returns the body of its response.
+// A node returns the body of its response. Its cluster has not finished the upgrade to 0.6.
 type node func(route string, timeout time.Duration) string
 
 func (n node) serve(connection net.Conn) {
@@ -46,7 +47,10 @@ func (n node) serve(connection net.Conn) {
 		return
 	}
 	timeout, _ := time.ParseDuration(request.URL.Query().Get("timeout_ms") + "ms")
-	status, body := http.StatusOK, n(path.Base(request.URL.Path), timeout)
+	status, body := http.StatusOK, noTokensBody
+	if route := path.Base(request.URL.Path); route != "token" {
+		body = n(route, timeout)
+	}
 	if strings.HasPrefix(body, `{"error"`) {
 		status = http.StatusServiceUnavailable
 	}
@@ -141,4 +145,38 @@ func TestWriteThatWasRolledBackSaysSo(t *testing.T) {
 	if !errors.Is(err, ErrUnavailable) || !strings.Contains(err.Error(), "was rolled back") {
 		t.Fatalf("got %v", err)
 	}
+}
+
+func TestClientAndItsWatchReturnToTheirFirstEndpoint(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		db, err := Open(Config{Endpoints: []string{"a:1", "b:1", "c:1"}})
+		if err != nil {
+			t.Fatal(err)
+		}
+		home, recovery := db.transport.endpoints[db.transport.position.home], time.Now().Add(time.Minute)
+		var isWatchAtHome atomic.Bool
+		db.transport.http.DialContext = func(_ context.Context, _, address string) (net.Conn, error) {
+			if address == home && time.Now().Before(recovery) {
+				return nil, errors.New("connection refused")
+			}
+			near, far := net.Pipe()
+			go node(func(route string, _ time.Duration) string {
+				if route != "watch" {
+					return `{"ts": "7"}`
+				}
+				isWatchAtHome.Store(address == home)
+				// The slow link needs 100 seconds for this.
+				return "event: changes\ndata: {\"checkpoint\": \"7\"}\n\n" + strings.Repeat(strings.Repeat(":", 9998)+"\n\n", 1000)
+			}).serve(far)
+			return near, nil
+		}
+		if _, err := db.Watch(t.Context(), Range{}, WatchOptions{}); err != nil || isWatchAtHome.Load() {
+			t.Errorf("the watch did not start on another endpoint: %v", err)
+		}
+		if time.Sleep(time.Minute + 2*probeInterval); !isWatchAtHome.Load() {
+			t.Error("the watch has not returned")
+		}
+		_ = db.Close()
+		time.Sleep(time.Hour)
+	})
 }

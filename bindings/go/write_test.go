@@ -16,12 +16,25 @@ import (
 
 func TestCancelledWriteIsUndeterminedUntilItsTokenSettlesIt(t *testing.T) {
 	t.Parallel()
+	t.Run("with tokens", func(t *testing.T) { cancelAndSettle(t, withTokens, "") })
+	t.Run("with markers", func(t *testing.T) { cancelAndSettle(t, withoutTokens, "markers/") })
+}
+
+func cancelAndSettle(t *testing.T, as release, markerPrefix string) {
+	t.Parallel()
 	server := ferritetest.Start(t)
 	direct := server.Open(t)
 	for key, arrivesFirst := range map[string]bool{"early": true, "late": false} {
 		ctx, cancel := context.WithCancel(t.Context())
 		held := make(chan *message, 1)
-		db := open(t, "markers/", proxy(t, server, func(m *message) { held <- m; cancel() }))
+		db := open(t, markerPrefix, proxy(t, server, as(func(m *message) {
+			if !m.isWrite() {
+				m.forward()
+				return
+			}
+			held <- m
+			cancel()
+		})))
 		err := db.Put(ctx, []byte(key), nil)
 		is(t, err, ferrite.ErrUndetermined)
 		equal(t, errors.Is(err, context.Canceled) || ferrite.Retryable(err), false)
@@ -36,7 +49,7 @@ func TestCancelledWriteIsUndeterminedUntilItsTokenSettlesIt(t *testing.T) {
 		entry, _ := direct.GetEntry(t.Context(), []byte(key))
 		equal(t, outcome, ferrite.Outcome{Committed: arrivesFirst, CommitTS: entry.CommitTS})
 		equal(t, must(direct.Outcome(t.Context(), token)), outcome)
-		if !arrivesFirst {
+		if !arrivesFirst && markerPrefix != "" {
 			sentLongAgo := token[:strings.LastIndex(token, "-")] + "-1000"
 			is(t, errorOf(direct.Outcome(t.Context(), sentLongAgo)), ferrite.ErrTooOld)
 		}
@@ -50,7 +63,7 @@ func TestServersTokenDecidesWhetherAWriteIsRepeated(t *testing.T) {
 		err    error
 	}{"committed": {1, nil}, "rolled_back": {2, nil}, "too_old": {1, ferrite.ErrUndetermined}} {
 		var writes atomic.Int32
-		db := open(t, "", proxy(t, &ferritetest.Server{}, func(m *message) {
+		db := open(t, "", proxy(t, &ferritetest.Server{}, withoutTokens(func(m *message) {
 			switch {
 			case m.route == "outcome" && m.has("t1"):
 				m.answer(http.StatusOK, `{"outcome": "`+outcome+`", "commit_ts": "7"}`)
@@ -59,10 +72,55 @@ func TestServersTokenDecidesWhetherAWriteIsRepeated(t *testing.T) {
 			default:
 				m.answer(http.StatusOK, `{"commit_ts": "8", "counters": []}`)
 			}
-		}))
+		})))
 		is(t, db.Delete(t.Context(), []byte("a")), want.err)
 		equal(t, writes.Load(), want.writes)
 	}
+}
+
+func TestTokensReplaceMarkersAndComeWithResponses(t *testing.T) {
+	t.Parallel()
+	server, ctx := ferritetest.Start(t), t.Context()
+	var fetched atomic.Int32
+	db := open(t, "markers/", proxy(t, server, func(m *message) {
+		if m.route == "token" {
+			fetched.Add(1)
+		}
+		m.forward()
+	}))
+	for range 10 {
+		must(db.Apply(ctx, nil, ferrite.Add([]byte("n"), 1)))
+	}
+	equal(t, pairs(db.Scan(ctx, ferrite.Range{})), []string{"n=10"})
+	// A spare token expires if this machine pauses.
+	equal(t, fetched.Load() < 10, true)
+}
+
+func TestTokenFromBeforeARangeDeletionIsReplaced(t *testing.T) {
+	t.Parallel()
+	server := ferritetest.Start(t)
+	var writes atomic.Int32
+	db := open(t, "", proxy(t, server, func(m *message) {
+		if m.isWrite() && writes.Add(1) == 1 {
+			must(ctl(t, "--pd-addr="+server.Endpoint, "del-range", "--txn", "--prefix=n", "--yes").Output())
+		}
+		m.forward()
+	}))
+	equal(t, must(db.Apply(t.Context(), nil, ferrite.Add([]byte("n"), 1))).Counters, []int64{1})
+	equal(t, writes.Load(), 2)
+}
+
+func TestDeleteDropsAMarkerThatIsRefused(t *testing.T) {
+	t.Parallel()
+	db := open(t, "markers/", proxy(t, &ferritetest.Server{}, withoutTokens(func(m *message) {
+		if m.has(`"put"`) {
+			m.answer(http.StatusUnprocessableEntity, `{"error": {"code": "refused", "retryable": false}}`)
+		} else {
+			m.answer(http.StatusOK, `{"commit_ts": "8"}`)
+		}
+	})))
+	is(t, db.Delete(t.Context(), []byte("a")), nil)
+	is(t, db.Put(t.Context(), []byte("a"), nil), ferrite.ErrRefused)
 }
 
 func TestCallsMoveToAnotherEndpoint(t *testing.T) {
