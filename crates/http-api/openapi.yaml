@@ -274,6 +274,62 @@ paths:
                   outcome: {type: string, enum: [committed, rolled_back, too_old]}
                   commit_ts: {$ref: "#/components/schemas/Timestamp"}
         default: {$ref: "#/components/responses/Error"}
+  /turn:
+    parameters: *parameters
+    post:
+      operationId: turn
+      summary: Wait for a turn among the transactions that compete for a key
+      description: >-
+        Waits for up to half a second. A turn blocks no read or write, and only orders the callers that ask for it. For the head of
+        a range, name the start of the range.
+      requestBody:
+        required: true
+        content:
+          application/json:
+            schema:
+              type: object
+              additionalProperties: false
+              required: [key]
+              properties:
+                key: {$ref: "#/components/schemas/Bytes"}
+                ticket: {$ref: "#/components/schemas/Timestamp"}
+                term_ms: {type: integer, minimum: 1, maximum: 10000, default: 1000, description: When the turn ends by itself.}
+      responses:
+        "200":
+          description: Unless the turn is granted, repeat the request with the ticket, which keeps your place in the queue.
+          content:
+            application/json:
+              schema:
+                type: object
+                required: [ticket, granted, waited]
+                properties:
+                  ticket: {$ref: "#/components/schemas/Timestamp"}
+                  granted: {type: boolean}
+                  waited: {type: boolean, description: False if the turn was free at the first request.}
+        default: {$ref: "#/components/responses/Error"}
+  /end-turn:
+    parameters: *parameters
+    post:
+      operationId: endTurn
+      summary: Pass a turn on
+      requestBody:
+        required: true
+        content:
+          application/json:
+            schema:
+              type: object
+              additionalProperties: false
+              required: [key, ticket]
+              properties:
+                key: {$ref: "#/components/schemas/Bytes"}
+                ticket: {$ref: "#/components/schemas/Timestamp"}
+      responses:
+        "200":
+          description: The ticket no longer has the turn. The request is safe to repeat.
+          content:
+            application/json:
+              schema: {type: object}
+        default: {$ref: "#/components/responses/Error"}
   /timestamp:
     parameters: *parameters
     post:

@@ -19,7 +19,8 @@ from schemathesis import GenerationMode
 
 EXAMPLES = int(os.environ.get("FERRITE_OPENAPI_EXAMPLES", "10"))
 TIMEOUT = 60
-OPERATIONS = ["get", "batch-get", "scan", "put", "delete", "apply", "commit", "token", "outcome", "timestamp", "watch"]
+OPERATIONS = ["get", "batch-get", "scan", "put", "delete", "apply", "commit", "token", "outcome"]
+OPERATIONS += ["turn", "end-turn", "timestamp", "watch"]
 # What the data can make of a well-formed request, such as a timestamp that was never issued.
 OUTCOMES = {"check_failed", "conflict", "too_old", "refused"}
 # A schema cannot express a token's checksum, or the range of a number in a string.

@@ -67,6 +67,8 @@ pub use scan::ScanOptions;
 #[doc(hidden)]
 pub use simulator as runtime;
 pub use tls::{ClientOptions as TlsOptions, Identity, Pem};
+#[doc(hidden)]
+pub use txn::TurnReply;
 pub use txn::{
     Applied, Check, Entry, ExactEntry, GcPolicy, Isolation, Lease, LeaseOptions, LockWait, Mutation, Outcome, Run, RunOptions,
     RunStep, Savepoint, Snapshot, Transaction, TxnClient, TxnOptions,

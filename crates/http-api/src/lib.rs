@@ -27,6 +27,7 @@ mod response;
 mod route;
 mod sessions;
 mod tokens;
+mod turns;
 mod watch;
 mod writes;
 

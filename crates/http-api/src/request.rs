@@ -20,6 +20,8 @@ const TIMEOUT_MS_MAX: u64 = 60_000;
 const KEYSPACE_BYTES_MAX: usize = 64;
 const LIMIT_DEFAULT: u64 = 1000;
 const TTL_MS_MAX: u64 = 1000 << 36;
+const TERM_MS_DEFAULT: u64 = 1000;
+const TERM_MS_MAX: u64 = 10_000;
 const PROGRESS_MS_MAX: u64 = 3_600_000;
 /// This excludes [`Ts::MAX`], which reads no snapshot.
 const DIGITS_MAX: usize = 19;
@@ -27,7 +29,7 @@ const DIGITS_MAX: usize = 19;
 pub type Parser = fn(&mut Fields) -> Result<Operation, Failure>;
 
 /// By the last segment of their path.
-pub const PARSERS: [(&str, Parser); 11] = [
+pub const PARSERS: [(&str, Parser); 13] = [
     ("get", get),
     ("batch-get", batch_get),
     ("scan", scan),
@@ -37,6 +39,8 @@ pub const PARSERS: [(&str, Parser); 11] = [
     ("commit", commit),
     ("token", |fields| fields.required("key", key).map(Operation::Token)),
     ("outcome", |fields| fields.required("token", token).map(Operation::Outcome)),
+    ("turn", turn),
+    ("end-turn", end_turn),
     ("timestamp", |_| Ok(Operation::Timestamp)),
     ("watch", watch),
 ];
@@ -56,6 +60,8 @@ pub enum Operation {
     Write(Write),
     Token(Bytes),
     Outcome(CommitToken),
+    Turn { key: Bytes, ticket: Option<Ts>, term: Duration },
+    EndTurn { key: Bytes, ticket: Ts },
     Timestamp,
     Watch(KeyRange, WatchOptions),
 }
@@ -145,6 +151,18 @@ fn watch(fields: &mut Fields) -> Result<Operation, Failure> {
         ..defaults
     };
     Ok(Operation::Watch(span(fields)?, options))
+}
+
+fn turn(fields: &mut Fields) -> Result<Operation, Failure> {
+    let (key, ticket) = (fields.required("key", key)?, fields.optional("ticket", timestamp)?);
+    let term_ms = fields.optional("term_ms", |ms| within(ms, 1..=TERM_MS_MAX))?;
+    let term = Duration::from_millis(term_ms.unwrap_or(TERM_MS_DEFAULT));
+    Ok(Operation::Turn { key, ticket, term })
+}
+
+fn end_turn(fields: &mut Fields) -> Result<Operation, Failure> {
+    let (key, ticket) = (fields.required("key", key)?, fields.required("ticket", timestamp)?);
+    Ok(Operation::EndTurn { key, ticket })
 }
 
 fn commit(fields: &mut Fields) -> Result<Operation, Failure> {

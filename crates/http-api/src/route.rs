@@ -15,7 +15,7 @@ use crate::call::{Call, by_size};
 use crate::failure::{Code, Failure};
 use crate::request::{self, Operation, Parameters};
 use crate::sessions::Sessions;
-use crate::{metrics, reads, tokens, watch, writes};
+use crate::{metrics, reads, tokens, turns, watch, writes};
 
 const PREFIX: &str = "/kv/v1/";
 const DESCRIPTION_NAME: &str = "openapi.yaml";
@@ -82,6 +82,8 @@ async fn dispatch(shared: &Shared, head: &Parts, call: Call, operation: Operatio
         Operation::Write(write) => writes::write(call, write).await,
         Operation::Token(key) => Box::pin(tokens::issue(&call, key)).await,
         Operation::Outcome(token) => Box::pin(tokens::outcome(&call, token)).await,
+        Operation::Turn { key, ticket, term } => Box::pin(turns::request(&call, key, ticket, term)).await,
+        Operation::EndTurn { key, ticket } => Box::pin(turns::end(&call, key, ticket)).await,
         Operation::Watch(range, mut options) => {
             if let Some(id) = head.headers.get("last-event-id") {
                 let after = request::parse_ts(id.to_str().unwrap_or_default());

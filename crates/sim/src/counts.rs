@@ -102,6 +102,7 @@ const APPS: &[&str] = &[
     "expired_key_swept",
     "run_retried",
     "run_locked_in_advance",
+    "turn_awaited",
     "settled_as_committed",
     "settled_as_rolled_back",
     "settled_as_too_old",

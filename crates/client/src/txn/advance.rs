@@ -5,6 +5,8 @@
 //!
 //! The worker's other keys may recur. A lock on a shared counter makes the workers take turns, but a lock on the worker's own key
 //! only slows its attempts down. So after each item that it loses in spite of its locks, it does without them for longer.
+//!
+//! A lease that is only read is never locked, because its renewals would wait until it is lost.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -26,6 +28,8 @@ pub(super) struct AdvanceLocks {
     unlocked: u32,
     /// The conflicts of a serializable transaction on keys that it only reads, and whether they have recurred.
     read: BTreeMap<Bytes, bool>,
+    /// The keys of `read` that have held a lease.
+    leases: BTreeSet<Bytes>,
     skips_read_keys: bool,
 }
 
@@ -69,12 +73,16 @@ impl AdvanceLocks {
         had_some
     }
 
-    fn read_keys(&self) -> impl Iterator<Item = &Bytes> {
+    pub fn skip_lease(&mut self, key: Bytes) {
+        self.leases.insert(key);
+    }
+
+    pub fn read_keys(&self) -> impl Iterator<Item = &Bytes> {
         let recurring = self
             .read
             .iter()
             .filter(|(_, has_recurred)| **has_recurred && !self.skips_read_keys);
-        recurring.map(|(key, _)| key)
+        recurring.map(|(key, _)| key).filter(|key| !self.leases.contains(*key))
     }
 }
 

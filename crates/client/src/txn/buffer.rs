@@ -130,6 +130,11 @@ impl Buffer {
         self.ops.keys()
     }
 
+    pub fn has_key_in(&self, range: &KeyRange) -> bool {
+        let first = self.ops.range::<Bytes, _>(&range.start..).next();
+        first.is_some_and(|(key, _)| range.contains(key))
+    }
+
     pub fn len(&self) -> usize {
         self.ops.len()
     }

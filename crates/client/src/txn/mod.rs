@@ -5,6 +5,7 @@
 //! `losses` prevents the commit after a lost write. `buffer`, `losses`, `plan`, `key_error` and `txn_status` perform no I/O.
 //! `reads` notes what the commit depends on, and `validate` checks that at the commit timestamp.
 //! `run` repeats a transaction until it commits, and settles an unknown commit with `outcome`. `apply` runs conditional batches.
+//! Runs that conflict take `turns`, and then lock keys in `advance`.
 //!
 //! Invariants:
 //!
@@ -39,6 +40,7 @@ mod run;
 mod snapshot;
 mod start;
 mod transaction;
+mod turns;
 mod txn_status;
 mod validate;
 
@@ -60,6 +62,7 @@ pub use outcome::Outcome;
 pub use run::{Run, RunOptions, RunStep};
 pub use snapshot::Snapshot;
 pub use transaction::{Savepoint, Transaction};
+pub use turns::TurnReply;
 
 use crate::cache::Region;
 use crate::call::Call;
@@ -93,6 +96,7 @@ pub(crate) struct Core {
     contention: contention::Contention,
     /// The keys that batches have checked, and recently were not allowed to lock.
     unlockable: contention::Contention,
+    turns: parking_lot::Mutex<turns::Turns>,
     known_level: base::SharedLevel,
 }
 
@@ -118,6 +122,7 @@ impl TxnClient {
                 outbox: Default::default(),
                 contention: Default::default(),
                 unlockable: Default::default(),
+                turns: Default::default(),
                 known_level: Default::default(),
             }),
         })

@@ -14,6 +14,7 @@ use parking_lot::Mutex;
 use proto::kvrpcpb::KvPair;
 
 use super::Isolation;
+use super::turns::Subjects;
 use crate::keys::{KeyForm, KeyRange};
 use crate::scan::{ScanOptions, after};
 
@@ -58,6 +59,8 @@ struct Notes {
     overflow_ts: Option<Ts>,
     keys: BTreeSet<(Bytes, Seen)>,
     scans: Vec<Scan>,
+    /// The start and the first key of scans that are not in `scans`, as user keys.
+    heads: Vec<(Bytes, Bytes)>,
 }
 
 /// The progress of a scan, in user keys.
@@ -111,6 +114,28 @@ impl Reads {
         if self.is_serializable {
             self.notes.lock().keys.insert((key.clone(), seen));
         }
+    }
+
+    /// Notes the first key of a scan from `start` that is not validated.
+    pub fn on_head(&self, start: Bytes, key: &[u8]) {
+        let heads = &mut self.notes.lock().heads;
+        if heads.len() < Subjects::MAX {
+            heads.push((start, Bytes::copy_from_slice(key)));
+        }
+    }
+
+    /// Returns the start of the first scans, each with the part in which two writers that have both scanned it conflict.
+    pub fn scanned(&self, form: &KeyForm) -> Vec<(Bytes, KeyRange)> {
+        let notes = self.notes.lock();
+        let validated = notes
+            .scans
+            .iter()
+            .filter_map(|scan| Some((scan.range.start.clone(), scan.consumed()?)));
+        let all = validated.chain(notes.heads.iter().cloned().map(|(start, key)| (start, KeyRange::key(key))));
+        Vec::from_iter(
+            all.take(Subjects::MAX)
+                .map(|(start, part)| (form.wire(start), form.wire_range(part))),
+        )
     }
 
     /// Notes a scan of user keys. Call the result with each stored key that is consumed, and with `None` at the end.

@@ -6,14 +6,17 @@
 //! An attempt is followed by another one only if it can never commit: it did not start its commit, the commit failed with a
 //! definite error, or `outcome` has made its rollback durable.
 
+use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 
-use base::{Ts, runtime};
+use base::{Ts, lease, runtime};
 
 use super::advance::AdvanceLocks;
 use super::commit::{Doubt, Failed};
 use super::locks::FAIR_KEYS_MAX;
 use super::outcome::unsettled;
+use super::turns::{Seat, Subjects};
 use super::{Outcome, Transaction, TxnClient, TxnOptions};
 use crate::call::Call;
 use crate::injected_bugs::{self, Bug};
@@ -29,7 +32,8 @@ pub struct RunOptions {
     /// most this long too. Default 30 s.
     pub deadline: Duration,
     /// After this many conflicts, optimistic attempts first lock the keys of the previous one, and so queue instead of failing.
-    /// If the function hangs, those locks expire a few seconds after `deadline`. [`u32::MAX`] means never. Default 3.
+    /// If the function hangs, those locks expire a few seconds after `deadline`. Default 3. With [`u32::MAX`], the
+    /// run neither locks nor takes turns with the runs that it conflicts with.
     pub lock_after: u32,
 }
 
@@ -74,6 +78,8 @@ pub struct Run {
     may_begin: bool,
     conflicts: u32,
     advance: AdvanceLocks,
+    /// Absent if the run takes no turns.
+    seat: Option<Arc<Seat>>,
 }
 
 /// What follows an attempt's commit.
@@ -89,7 +95,7 @@ pub enum RunStep {
 impl TxnClient {
     /// Calls `function` in a transaction, commits it, and returns the function's result. After a conflict or a temporary failure,
     /// it calls the function again in a new transaction. At most one of them commits, so the function's effects on the cluster
-    /// happen once. It should have no other effects.
+    /// happen once. It should have no other effects. Runs that compete for a key, or for the head of a range, take turns.
     ///
     /// The compiler cannot prove that this future is `Send` if `function` captures a reference. In a spawned task, pass an
     /// `async move` closure that owns its captures, or write the loop of [`Run`].
@@ -129,6 +135,7 @@ impl TxnClient {
     /// Starts the deadline of a [`Run`], without contacting the cluster.
     pub fn start_run(&self, mut options: RunOptions) -> Run {
         let deadline = options.txn.deadline.take().unwrap_or(self.deadline).min(options.deadline);
+        let takes_turns = !options.txn.pessimistic && options.lock_after != u32::MAX;
         Run {
             client: TxnClient {
                 deadline,
@@ -139,6 +146,7 @@ impl TxnClient {
             may_begin: true,
             conflicts: 0,
             advance: AdvanceLocks::default(),
+            seat: takes_turns.then(|| Arc::new(Seat::new(self.core.clone()))),
         }
     }
 }
@@ -153,35 +161,107 @@ impl Run {
             let message = "the run has ended, or its previous attempt may still commit: start a new run".into();
             return Err(Error::Refused { message });
         }
+        if let Some(seat) = &self.seat {
+            seat.before_attempt(self.call.left()).await;
+        }
         loop {
             self.call.on_try();
             let mut txn = self.client.begin(self.options.txn.clone());
-            let keys = self.advance.keys();
-            if keys.is_empty() || self.conflicts < self.options.lock_after {
+            txn.seat.clone_from(&self.seat);
+            if self.conflicts < self.options.lock_after {
                 return Ok(txn);
             }
-            runtime::reach("run_locked_in_advance");
-            // This selects fair locking, which queues for the locks.
-            for key in keys.iter().take(FAIR_KEYS_MAX) {
-                self.client.core.contention.record(key, runtime::now());
-            }
-            let deadline = runtime::now() + self.call.left();
-            let Err(error) = Box::pin(txn.lock_in_advance(keys, Some(deadline))).await else {
-                return Ok(txn);
-            };
-            drop(txn);
-            if !(error.hint() == Hint::Refused && self.advance.skip_read_keys()) {
-                self.back_off(error).await?;
+            match Box::pin(self.lock_in_advance(txn)).await {
+                Ok(Some(txn)) => return Ok(txn),
+                Ok(None) => {}
+                Err(error) if error.hint() == Hint::Refused && self.advance.skip_read_keys() => {}
+                Err(error) => self.back_off(error).await?,
             }
         }
     }
 
-    /// Commits an attempt whose function has succeeded, and settles the commit if its outcome is unknown. The commit continues if
-    /// the future is dropped.
+    /// Commits an attempt whose function has succeeded, and settles the commit if its outcome is unknown. A commit that has started
+    /// continues if the future is dropped.
     ///
     /// # Errors
     /// The run has ended. Only after [`Error::Undetermined`] may it be committed.
     pub async fn commit(&mut self, txn: Transaction) -> Result<RunStep, Error> {
+        let mut subjects = Subjects::default();
+        if let Some(seat) = &self.seat {
+            subjects = txn.subjects();
+            if !seat.before_commit(&subjects, self.call.left()).await {
+                self.may_begin = true;
+                return Ok(RunStep::Retry);
+            }
+        }
+        let step = self.commit_attempt(txn, &subjects).await;
+        if let Some(seat) = &self.seat
+            && !matches!(step, Ok(RunStep::Retry))
+        {
+            seat.leave().await;
+        }
+        step
+    }
+
+    /// Rolls back an attempt whose function has failed. Returns true, after a backoff, if one of the transaction's calls had a
+    /// retryable error and there is time for another attempt. Otherwise the run has ended, and the caller reports the function's
+    /// error.
+    pub async fn abort(&mut self, txn: Transaction) -> bool {
+        let is_retryable = txn.had_retryable_error();
+        if let Err(error) = txn.rollback().await {
+            tracing::debug!(error = %base::log::chain(&error), "release the locks of a failed attempt, which now expire");
+        }
+        if let Some(seat) = &self.seat {
+            seat.leave().await;
+        }
+        // The caller reports its own error instead of this one.
+        let cause = Error::RolledBack { start_ts: Ts(0) };
+        is_retryable && self.retry_after(cause).await.is_ok()
+    }
+
+    /// Allows another attempt after one that has failed with `error`, and can never commit.
+    pub(super) async fn retry_after(&mut self, error: Error) -> Result<(), Error> {
+        self.back_off(error).await?;
+        self.may_begin = true;
+        Ok(())
+    }
+
+    /// Returns `None` if the keys must be chosen again.
+    async fn lock_in_advance(&mut self, mut txn: Transaction) -> Result<Option<Transaction>, Error> {
+        self.skip_leases().await?;
+        let keys = self.advance.keys();
+        if keys.is_empty() {
+            return Ok(Some(txn));
+        }
+        runtime::reach("run_locked_in_advance");
+        // This selects fair locking, which queues for the locks.
+        for key in keys.iter().take(FAIR_KEYS_MAX) {
+            self.client.core.contention.record(key, runtime::now());
+        }
+        txn.lock_in_advance(keys, Some(runtime::now() + self.call.left())).await?;
+        // A lease may have been acquired during the wait.
+        let has_locked_lease = self.skip_leases().await?;
+        Ok((!has_locked_lease).then_some(txn))
+    }
+
+    /// Stops locking the leases among the keys that are only read. Returns true if there were any.
+    async fn skip_leases(&mut self) -> Result<bool, Error> {
+        let keys = BTreeSet::from_iter(self.advance.read_keys().cloned());
+        if keys.is_empty() {
+            return Ok(false);
+        }
+        let now = self.client.timestamp().await?;
+        let mut pairs = self
+            .client
+            .snapshot(now)
+            .batch_get_wire(&mut self.client.call(), keys)
+            .await?;
+        pairs.retain(|pair| lease::decode_record(&pair.value).is_some());
+        pairs.iter().for_each(|pair| self.advance.skip_lease(pair.key.clone()));
+        Ok(!pairs.is_empty())
+    }
+
+    async fn commit_attempt(&mut self, txn: Transaction, subjects: &Subjects) -> Result<RunStep, Error> {
         // The locks depend on the last two attempts.
         let locks_soon = !self.options.txn.pessimistic && self.conflicts.saturating_add(2) >= self.options.lock_after;
         let keys = locks_soon.then(|| txn.wire_keys());
@@ -199,37 +279,20 @@ impl Run {
         }
         if error.hint() == Hint::RetryTransaction {
             self.conflicts = self.conflicts.saturating_add(1);
+            let conflict = match &error {
+                Error::WriteConflict { key, .. } => Some(self.client.core.router.form.wire(key.clone())),
+                _ => None,
+            };
+            if let Some(seat) = &self.seat {
+                seat.on_conflict(subjects, conflict.as_ref());
+            }
             if let Some(keys) = keys {
-                let conflict = match &error {
-                    Error::WriteConflict { key, .. } => Some(self.client.core.router.form.wire(key.clone())),
-                    _ => None,
-                };
                 self.advance
                     .on_conflict(keys, conflict, self.conflicts > self.options.lock_after);
             }
         }
         self.retry_after(error).await?;
         Ok(RunStep::Retry)
-    }
-
-    /// Rolls back an attempt whose function has failed. Returns true, after a backoff, if one of the transaction's calls had a
-    /// retryable error and there is time for another attempt. Otherwise the run has ended, and the caller reports the function's
-    /// error.
-    pub async fn abort(&mut self, txn: Transaction) -> bool {
-        let is_retryable = txn.had_retryable_error();
-        if let Err(error) = txn.rollback().await {
-            tracing::debug!(error = %base::log::chain(&error), "release the locks of a failed attempt, which now expire");
-        }
-        // The caller reports its own error instead of this one.
-        let cause = Error::RolledBack { start_ts: Ts(0) };
-        is_retryable && self.retry_after(cause).await.is_ok()
-    }
-
-    /// Allows another attempt after one that has failed with `error`, and can never commit.
-    pub(super) async fn retry_after(&mut self, error: Error) -> Result<(), Error> {
-        self.back_off(error).await?;
-        self.may_begin = true;
-        Ok(())
     }
 
     /// Tries until the deadline of the run, and at least once. The commit has usually used up its own deadline.

@@ -20,6 +20,7 @@ use super::locks::{Attempt, LockOptions, Locks, Values};
 use super::losses::{Losses, Write};
 use super::reads::{Reads, Seen, Validation};
 use super::start::{Begun, Start};
+use super::turns::Seat;
 use super::{Check, Core, Isolation, TxnOptions};
 use crate::Error;
 use crate::call::Call;
@@ -60,6 +61,8 @@ pub struct Transaction {
     guards: Vec<(Bytes, Condition)>,
     /// Reads from before the transaction, which its commit validates.
     earlier_reads: Option<Box<Validation>>,
+    /// Set in the attempts of a run that takes turns.
+    pub(super) seat: Option<Arc<Seat>>,
     allow_almost_full: bool,
     commit_ts_limit: Ts,
 }
@@ -78,6 +81,7 @@ impl Transaction {
             reads: Reads::new(isolation),
             guards: Vec::new(),
             earlier_reads: None,
+            seat: None,
             allow_almost_full: false,
             commit_ts_limit: Ts::MAX,
         }

@@ -1,6 +1,7 @@
 //! The reads of a transaction. Each combines its own writes, the latest values of its locked keys, and its snapshot.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::task::Poll;
 
 use base::Ts;
@@ -16,6 +17,7 @@ use crate::scan::{self, Cursor, ScanOptions};
 use crate::txn::merge::{Merge, Own};
 use crate::txn::reads::{Seen, find};
 use crate::txn::start::StoredPages;
+use crate::txn::turns::{Seat, Subjects};
 use crate::txn::{Entry, ExactEntry, Snapshot};
 
 impl Transaction {
@@ -81,8 +83,15 @@ impl Transaction {
             .collect())
     }
 
+    fn seat_before_snapshot(&self) -> Option<&Arc<Seat>> {
+        self.seat.as_ref().filter(|_| self.start.begun().is_none())
+    }
+
     async fn stored_value(&self, key: Bytes) -> Result<Option<Bytes>, Error> {
         let mut call = self.begin();
+        if let Some(seat) = self.seat_before_snapshot() {
+            seat.before_first_read(std::slice::from_ref(&key), call.left()).await;
+        }
         let begun = self.start.take(&mut call).await?;
         let latest = self.locks.keys.contains(&key).then(|| self.under_locks());
         let snapshot = latest.as_ref().unwrap_or(&begun.snapshot);
@@ -104,6 +113,10 @@ impl Transaction {
             return Ok(Vec::new());
         }
         let mut call = self.begin();
+        if let Some(seat) = self.seat_before_snapshot() {
+            let first = Vec::from_iter(keys.iter().take(Subjects::MAX).cloned());
+            seat.before_first_read(&first, call.left()).await;
+        }
         let begun = self.start.take(&mut call).await?;
         let (locked, others): (BTreeSet<Bytes>, _) = keys.into_iter().partition(|key| self.locks.keys.contains(key));
         let noted = self.reads.is_serializable.then(|| others.clone());
@@ -175,8 +188,21 @@ impl Transaction {
             reads: relies_on_values.then(|| self.reads.clone()),
         };
         let mut pairs = scan::pairs(pages, Cursor::new(self.form().wire_range(range.clone()), options));
+        if let Some(seat) = self.seat_before_snapshot().cloned() {
+            let (start, deadline) = (self.wire(range.start.clone()), self.deadline);
+            let after_wait = async move {
+                seat.before_first_read(&[start], deadline).await;
+                pairs
+            };
+            pairs = stream::once(after_wait).flatten().boxed();
+        }
         if !self.reads.is_serializable {
-            return pairs;
+            let mut unnoted = self.seat.is_some().then(|| (self.reads.clone(), range.start));
+            return Box::pin(pairs.inspect_ok(move |pair: &Pair| {
+                if let Some((reads, start)) = unnoted.take() {
+                    reads.on_head(start, &pair.0);
+                }
+            }));
         }
         let on_next = self.reads.on_scan(range, options);
         Box::pin(stream::poll_fn(move |context| {

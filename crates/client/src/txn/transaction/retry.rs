@@ -20,6 +20,7 @@ use super::Transaction;
 use crate::Error;
 use crate::txn::buffer::Buffer;
 use crate::txn::reads::Validation;
+use crate::txn::turns::Subjects;
 
 impl Transaction {
     /// Locks wire keys as the first step of an optimistic transaction. Their heartbeats end at `until`, if that is given.
@@ -60,6 +61,17 @@ impl Transaction {
     /// Returns the keys that the caller has written or locked.
     pub(in crate::txn) fn wire_keys(&self) -> BTreeSet<Bytes> {
         self.buffer.keys().cloned().collect()
+    }
+
+    /// Returns what the transaction competes for. That is nothing if it has not read, or cannot commit.
+    pub(in crate::txn) fn subjects(&self) -> Subjects {
+        if self.start.begun().is_none() || self.losses.obstacle().is_some() {
+            return Subjects::default();
+        }
+        let mut scans = self.reads.scanned(self.form());
+        scans.retain(|(_, part)| self.buffer.has_key_in(part));
+        let keys = self.buffer.keys().take(Subjects::MAX).cloned().collect();
+        Subjects { scans, keys }
     }
 
     /// Returns true if a call has failed in a way that a new transaction may avoid.

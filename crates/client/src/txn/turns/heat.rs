@@ -1,0 +1,125 @@
+//! Remembers which subjects are hot, without I/O.
+//!
+//! A client that always wins has no conflict from which to learn that others wait. So it *probes* the turn of a subject that it
+//! keeps committing.
+
+use std::collections::BTreeMap;
+use std::hash::{DefaultHasher, Hasher};
+use std::time::Duration;
+
+use base::MonoTime;
+use bytes::Bytes;
+
+const HOT_FOR: Duration = Duration::from_secs(1);
+const HAS_READERS_FOR: Duration = Duration::from_secs(10);
+const SUBJECTS_MAX: usize = 1024;
+/// Two probes of a subject are at least this far apart, in commits and in time.
+const PROBE_COMMITS: u32 = 16;
+const PROBE_INTERVAL: Duration = Duration::from_millis(250);
+
+#[derive(Default)]
+pub(super) struct Heat {
+    hot: BTreeMap<Bytes, Hot>,
+    /// By hash, modulo [`SUBJECTS_MAX`].
+    streaks: BTreeMap<usize, Streak>,
+}
+
+#[derive(Default)]
+struct Hot {
+    until: MonoTime,
+    has_readers_until: MonoTime,
+}
+
+/// The most frequent subject of a slot, by Boyer and Moore's majority vote.
+#[derive(Default)]
+struct Streak {
+    hash: u64,
+    commits: u32,
+    since: MonoTime,
+}
+
+impl Heat {
+    pub fn is_hot(&self, subject: &Bytes, now: MonoTime) -> bool {
+        self.hot.get(subject).is_some_and(|hot| now < hot.until)
+    }
+
+    /// Returns true if the subject is hot, and the runs that began by reading it have also written it.
+    pub fn predicts_write(&self, subject: &Bytes, now: MonoTime) -> bool {
+        self.hot
+            .get(subject)
+            .is_some_and(|hot| (hot.has_readers_until..hot.until).contains(&now))
+    }
+
+    /// Notes that the subject's turn was taken.
+    pub fn on_wait(&mut self, subject: &Bytes, now: MonoTime) {
+        if self.hot.len() >= SUBJECTS_MAX && !self.hot.contains_key(subject) {
+            self.hot.retain(|_, hot| now < hot.until);
+            if self.hot.len() >= SUBJECTS_MAX {
+                return;
+            }
+        }
+        // A slice would keep a whole response allocated.
+        self.hot.entry(Bytes::copy_from_slice(subject)).or_default().until = now + HOT_FOR;
+    }
+
+    /// Notes a run that began by reading the subject, and did not write it.
+    pub fn on_reader(&mut self, subject: &Bytes, now: MonoTime) {
+        if let Some(hot) = self.hot.get_mut(subject) {
+            hot.has_readers_until = now + HAS_READERS_FOR;
+        }
+    }
+
+    /// Notes a commit without a turn. Returns true if a probe is due.
+    pub fn on_commit(&mut self, subject: &Bytes, now: MonoTime) -> bool {
+        let mut hasher = DefaultHasher::new();
+        hasher.write(subject);
+        let hash = hasher.finish();
+        let streak = self.streaks.entry(hash as usize % SUBJECTS_MAX).or_default();
+        if streak.commits == 0 {
+            (streak.hash, streak.since) = (hash, now);
+        }
+        if streak.hash != hash {
+            streak.commits -= 1;
+            return false;
+        }
+        streak.commits = PROBE_COMMITS.min(streak.commits + 1);
+        let is_due = streak.commits == PROBE_COMMITS && now >= streak.since + PROBE_INTERVAL;
+        if is_due {
+            streak.commits = 0;
+        }
+        is_due
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn at(millis: u64) -> MonoTime {
+        MonoTime(0) + Duration::from_millis(millis)
+    }
+
+    #[test]
+    fn a_subject_cools_down_and_its_readers_do_not_wait() {
+        let (mut heat, key) = (Heat::default(), &Bytes::from("a"));
+        heat.on_wait(key, at(0));
+        assert!(heat.predicts_write(key, at(999)) && !heat.is_hot(key, at(1000)));
+        heat.on_reader(key, at(0));
+        for (now, is_predicted) in [(at(9000), false), (at(10_000), true)] {
+            heat.on_wait(key, now);
+            assert_eq!((heat.is_hot(key, now), heat.predicts_write(key, now)), (true, is_predicted));
+        }
+    }
+
+    #[test]
+    fn only_a_recurring_subject_is_probed_and_memory_is_limited() {
+        let (mut heat, mut probes) = (Heat::default(), 0);
+        for millis in 0..1100 {
+            let unique = &Bytes::from(millis.to_string());
+            heat.on_wait(unique, at(0));
+            assert!(!heat.on_commit(unique, at(millis)));
+            probes += u32::from(heat.on_commit(&"a".into(), at(millis)));
+        }
+        assert_eq!((probes, heat.hot.len()), (4, SUBJECTS_MAX));
+    }
+}
