@@ -147,7 +147,7 @@ impl Apply {
     }
 
     pub(crate) fn adds_data(&self) -> bool {
-        self.updates().any(|update| update.op != UpdateOp::Delete)
+        self.batches.iter().any(|batch| batch.adds_data())
     }
 
     /// Returns the size of the values in the puts and checks.
@@ -175,6 +175,16 @@ impl Apply {
 }
 
 impl Batch {
+    /// Returns false for deletes, and for the renewal of a lease.
+    fn adds_data(&self) -> bool {
+        if let ([check], [update]) = (&self.checks[..], &self.updates[..])
+            && let (Condition::Value(before), UpdateOp::Put(after)) = (&check.condition, &update.op)
+        {
+            return check.key != update.key || !base::lease::is_renewal(before, after);
+        }
+        self.updates.iter().any(|update| update.op != UpdateOp::Delete)
+    }
+
     pub(crate) fn primary(&self) -> &Key {
         &self.updates[0].key
     }

@@ -54,7 +54,7 @@ pub(super) enum Use {
     Read,
     /// Stores a value.
     Put,
-    /// Deletes, locks or splits, which a full keyspace allows.
+    /// Deletes, locks, splits or renews a lease, which a full keyspace allows.
     Change,
     /// Completes one of the caller's transactions, which a closed keyspace allows.
     Finish,

@@ -44,9 +44,11 @@ impl Handler for PrewriteRequest {
 
 impl Handler for ApplyRequest {
     fn check(&self, check: &mut Check<'_>) -> Verdict {
+        // A lease must outlast the space quota, because its holder may be the one that deletes data.
+        let is_renewal = matches!((&self.checks[..], &self.mutations[..]), ([held], [put]) if renews(held, put));
         for mutation in &self.mutations {
             let is_delete = mutation.kind() == apply_mutation::Kind::Delete;
-            check.key(if is_delete { Change } else { Put }, &mutation.key)?;
+            check.key(if is_delete || is_renewal { Change } else { Put }, &mutation.key)?;
         }
         check.keys(Read, self.checks.iter().map(|checked| &checked.key))
     }
@@ -56,6 +58,12 @@ impl Handler for ApplyRequest {
         let work = |call: Call| async move { handlers.txn.apply(&call, self).await };
         handlers.run_on_leader(context, arrival, work).await
     }
+}
+
+fn renews(held: &ApplyCheck, put: &ApplyMutation) -> bool {
+    (held.kind(), put.kind()) == (apply_check::Kind::Value, apply_mutation::Kind::Put)
+        && held.key == put.key
+        && base::lease::is_renewal(&held.value, &put.value)
 }
 
 impl Handler for FlushRequest {
