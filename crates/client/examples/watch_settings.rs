@@ -1,19 +1,19 @@
 //! Prints the settings, changes them, and prints the changes as the watch reports them: `watch_settings [ENDPOINT]`.
 
-use client::{ChangeKind, ClientOptions, KeyRange, RunOptions, TxnClient, WatchOptions};
+use client::{ChangeKind, RunOptions, WatchOptions};
 use futures::TryStreamExt;
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let endpoint = std::env::args().nth(1).unwrap_or_else(|| "127.0.0.1:2379".into());
-    let txns = TxnClient::connect(&[endpoint], ClientOptions::default()).await?;
+    let db = client::open(&endpoint).await?;
     let options = WatchOptions {
         snapshot: true,
         ..Default::default()
     };
-    let mut watch = txns.watch(KeyRange::prefix("settings/"), options).await?;
+    let mut watch = db.watch("settings/", options).await?;
 
-    let change = txns.run_with(RunOptions::default(), async |txn| {
+    let change = db.run_with(RunOptions::default(), async |txn| {
         txn.put("settings/color", "blue").await?;
         txn.delete("settings/size").await
     });

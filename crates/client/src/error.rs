@@ -215,6 +215,7 @@ impl Error {
             Error::PdUnreachable { .. } | Error::DeadlineExceeded { .. } | Error::Region { .. } | Error::Locked { .. } => {
                 Hint::Retry
             }
+            Error::Aborted { .. } if self.code() == ErrorCode::Incomplete => Hint::Refused,
             Error::WriteConflict { .. } | Error::Deadlock { .. } | Error::RolledBack { .. } | Error::Aborted { .. } => {
                 Hint::RetryTransaction
             }

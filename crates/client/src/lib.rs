@@ -1,7 +1,8 @@
 //! An async client for Ferrite and TiKV. It requires a tokio runtime.
 //!
-//! [`RawClient`] reads and writes keys without transactions, [`TxnClient`] runs transactions, and [`Pd`] calls the placement
-//! driver (PD). Both clients can [`Watch`] keys for changes. The client uses protocol extensions only with servers that identify themselves as Ferrite.
+//! Start with [`open`], which returns a [`Database`]. Below it is TiKV's API: [`RawClient`] reads and writes keys without
+//! transactions, [`TxnClient`] runs transactions, and [`Pd`] calls the placement driver (PD). The client uses protocol extensions
+//! only with servers that identify themselves as Ferrite.
 //!
 //! # Guarantees
 //!
@@ -22,6 +23,7 @@
 mod batch;
 mod cache;
 mod call;
+pub mod database;
 mod error;
 #[doc(hidden)]
 pub mod injected_bugs;
@@ -54,6 +56,7 @@ pub mod routing {
     pub use crate::retry::{Cause, Retry};
 }
 
+pub use database::{Database, open, open_with};
 pub use error::{CommitToken, Error, ErrorCode, ErrorCode as AbortKind, Hint, PdError, WaitFor};
 pub use keys::{KeyRange, Pair};
 pub use metrics::{CommandMetrics, Metrics, RequestOutcome};

@@ -17,7 +17,7 @@ const SETTINGS: [&str; 3] = ["endpoints", "entry-endpoints", "keyspace"];
 /// The file has lines of the form `name = value`, and then the client's certificate, its key and the cluster's CAs as PEM. A
 /// client reloads those when the file changes.
 ///
-/// Connect with `TxnClient::connect(&profile.endpoints, profile.options())`.
+/// Pass its path to `open`, or call `TxnClient::connect(&profile.endpoints, profile.options())`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Profile {
@@ -39,6 +39,18 @@ pub enum ProfileError {
     Read { path: PathBuf, source: io::Error },
     #[error("{} is not a valid profile: {reason}", .path.display())]
     Invalid { path: PathBuf, reason: String },
+}
+
+impl ProfileError {
+    /// Converts it to the error of any other unusable file with certificates.
+    pub(crate) fn into_tls(self) -> tls::Error {
+        let (path, source) = match self {
+            ProfileError::Read { path, source } => (path, source),
+            ProfileError::Invalid { path, reason } => (path, io::Error::new(io::ErrorKind::InvalidData, reason)),
+        };
+        let file = format!("the profile {}", path.display());
+        tls::Error::Read { file, source }
+    }
 }
 
 impl Profile {
@@ -71,6 +83,16 @@ impl Profile {
             }),
             ..ClientOptions::default()
         }
+    }
+
+    /// Adds the profile's keyspace and certificates to `options`, unless they have their own.
+    pub fn complete(&self, mut options: ClientOptions) -> ClientOptions {
+        let defaults = self.options();
+        if options.api == Api::V1 {
+            options.api = defaults.api;
+        }
+        options.tls = options.tls.or(defaults.tls);
+        options
     }
 
     /// Ignores unknown names, which a later release may have written.

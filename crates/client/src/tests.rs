@@ -1,7 +1,7 @@
 //! Enforces the order of the modules.
 
 /// A top-level module may use itself and the layers before its own.
-const LAYERS: [&[&str]; 9] = [
+const LAYERS: [&[&str]; 10] = [
     &[
         "error",
         "injected_bugs",
@@ -19,6 +19,7 @@ const LAYERS: [&[&str]; 9] = [
     &["scan"],
     &["watch"],
     &["raw", "txn"],
+    &["database"],
 ];
 
 #[test]

@@ -12,6 +12,8 @@
 //! A lost write is forgotten when the same write is repeated with a definite outcome, or when a rollback to a savepoint undoes
 //! it. Nothing revives an ended transaction, because its error has told the caller to run it again.
 //!
+//! The transactions of `open` are *strict*: a rejected write is lost too, and only a savepoint undoes a loss.
+//!
 //! A write is recorded as lost when it starts, and the record is removed when it completes. A dropped future therefore needs no
 //! destructor, even if it was never polled.
 
@@ -21,7 +23,7 @@ use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 
-use crate::{Error, Hint, KeyRange, Pair};
+use crate::{Error, ErrorCode, Hint, KeyRange, Pair};
 
 /// Identifies a write by its effect. Keys are in wire form.
 #[derive(Clone, PartialEq, Eq)]
@@ -42,6 +44,7 @@ pub(super) struct Losses {
     /// Each lost write and its error. It has none if it was dropped or is still running.
     lost: Vec<(Write, Option<String>)>,
     pub end: End,
+    pub is_strict: bool,
 }
 
 /// The error that ended a transaction. Clones share it, because reads and scans can end a transaction too.
@@ -80,12 +83,16 @@ impl Losses {
     /// Records the outcome of the write that was started last, and returns it.
     pub fn on_outcome<T>(&mut self, outcome: Result<T, Error>) -> Result<T, Error> {
         let (write, _) = self.lost.pop().expect("a write was started");
-        self.lost.retain(|(earlier, _)| *earlier != write);
-        if let Err(error) = &outcome
-            && !error.is_rejection()
-        {
-            self.end.on_error(error);
-            self.lost.push((write, Some(describe(error))));
+        if !self.is_strict {
+            self.lost.retain(|(earlier, _)| *earlier != write);
+        }
+        if let Err(error) = &outcome {
+            if !error.is_rejection() {
+                self.end.on_error(error);
+            }
+            if self.is_strict || !error.is_rejection() {
+                self.lost.push((write, Some(describe(error))));
+            }
         }
         outcome
     }
@@ -100,10 +107,15 @@ impl Losses {
         if let Some(error) = self.end.0.ended.get() {
             return Some(format!("an earlier error ended it: {error}"));
         }
-        self.lost.first().map(|(_, error)| match error {
+        let message = match &self.lost.first()?.1 {
             Some(error) => format!("one of its writes or locks failed: {error}"),
             None => "one of its writes or locks was cancelled or timed out".to_owned(),
-        })
+        };
+        if self.is_strict && !self.end.had_retryable_error() {
+            // This code stops a run, whose next attempt would fail in the same way.
+            return Some(ErrorCode::Incomplete.attach(ErrorCode::detach(&message).0));
+        }
+        Some(message)
     }
 }
 
@@ -167,6 +179,20 @@ mod tests {
         assert_eq!(losses.obstacle(), None);
         losses.return_to(&savepoint);
         assert!(losses.obstacle().is_some(), "the repetition was undone");
+    }
+
+    #[test]
+    fn a_strict_transaction_is_retried_only_after_a_temporary_failure() {
+        let rejected = Err(Error::refused(ErrorCode::NoGrant, "no grant"));
+        for (outcome, code) in [(rejected, ErrorCode::Incomplete), (timed_out(), ErrorCode::Other)] {
+            let mut losses = Losses {
+                is_strict: true,
+                ..Losses::default()
+            };
+            put(&mut losses, "1", outcome);
+            put(&mut losses, "1", Ok(()));
+            assert_eq!(losses.obstacle().as_deref().map(ErrorCode::decode), Some(code));
+        }
     }
 
     #[test]

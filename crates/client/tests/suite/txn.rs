@@ -3,6 +3,7 @@
 mod apply;
 mod batched_commit;
 mod connect;
+mod database;
 mod gc;
 mod heartbeat;
 mod locked;

@@ -125,7 +125,7 @@ impl Mutation {
     }
 
     /// Makes the value expire `ttl` after the commit, rounded up to a whole second of the clock. A counter takes it only when it
-    /// is created, and otherwise keeps its expiry. A delete cannot have one.
+    /// is created, and otherwise keeps its expiry. A delete cannot have one. A `Database` does not round it.
     #[must_use]
     pub fn with_ttl(mut self, ttl: Duration) -> Mutation {
         self.ttl = ttl_of(ttl);
@@ -158,6 +158,14 @@ impl Mutation {
     pub fn keep_ttl(mut self) -> Mutation {
         self.keeps_ttl = true;
         self
+    }
+
+    /// Removes the rounding of [`Mutation::with_ttl`].
+    pub(crate) fn with_exact_ttl(self) -> Mutation {
+        match self.ttl {
+            Ttl::For(ttl_ms) => self.with_ttl_ms(ttl_ms),
+            _ => self,
+        }
     }
 
     fn new(key: impl Into<Bytes>, op: Op) -> Mutation {

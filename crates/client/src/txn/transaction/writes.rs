@@ -78,13 +78,14 @@ impl Transaction {
         }
     }
 
+    /// For `open` in each language: any failed write fails the commit, unless a rollback to a savepoint undoes it.
+    #[doc(hidden)]
+    pub fn require_all_writes(&mut self) {
+        self.losses.is_strict = true;
+    }
+
     /// Without `ttl`, the key keeps its own.
-    pub(in crate::txn) fn put_expiring(
-        &mut self,
-        key: Bytes,
-        value: Bytes,
-        ttl: Option<Ttl>,
-    ) -> impl Future<Output = Result<(), Error>> {
+    pub(crate) fn put_expiring(&mut self, key: Bytes, value: Bytes, ttl: Option<Ttl>) -> impl Future<Output = Result<(), Error>> {
         let key = self.wire(key);
         self.losses.on_start(Write::Put(key.clone(), value.clone()));
         async move {

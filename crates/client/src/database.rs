@@ -1,0 +1,259 @@
+//! The recommended API: [`open`] returns a [`Database`]. Each other language's `open` is a thin layer over it (RFC 42).
+//!
+//! ```no_run
+//! # async fn example() -> Result<(), client::Error> {
+//! let db = client::open("127.0.0.1:2379").await?;
+//! db.put(("user", 7), "Ada").await?;
+//! db.run(async |txn| match txn.get(("user", 7)).await? {
+//!     Some(name) => txn.put_with_ttl("session", name, std::time::Duration::from_secs(60)).await,
+//!     None => Ok(()),
+//! })
+//! .await
+//! # }
+//! ```
+//!
+//! A database has the same keys as a [`TxnClient`], and runs on one. It differs in three rules: transactions are serializable,
+//! TTLs are exact, and a failed write always fails the commit.
+
+mod entry;
+mod key;
+mod snapshot;
+mod transaction;
+
+use std::time::Duration;
+
+use base::Ts;
+use base::secret::{hide, is_key_text};
+use bytes::Bytes;
+use futures::StreamExt;
+use futures::stream::{self, BoxStream};
+
+pub use self::entry::{Entry, Expiry};
+pub use self::key::{Key, Keys};
+pub use self::snapshot::Snapshot;
+pub use self::transaction::Transaction;
+use crate::{
+    Applied, Check, ClientOptions, CommitToken, Error, Hint, Isolation, Lease, LeaseOptions, Metrics, Mutation, Outcome, Pair,
+    Profile, RunOptions, RunStep, ScanOptions, TxnClient, TxnOptions, Watch, WatchError, WatchOptions,
+};
+
+/// The transactional keys of a cluster or a keyspace. Each call is a transaction of its own. Clones share connections and caches.
+#[derive(Clone)]
+pub struct Database {
+    client: TxnClient,
+    isolation: Isolation,
+}
+
+/// The pairs of a range, which are read page by page. After an error with [`Hint::Retry`], polling it again resumes the scan.
+pub type Scan = BoxStream<'static, Result<Pair, Error>>;
+
+/// Connects to a cluster. `address` lists endpoints of PD or entry ports, separated by commas. It can instead be the path of a
+/// [`Profile`], which ends in `.profile`.
+pub async fn open(address: &str) -> Result<Database, Error> {
+    open_with(address, ClientOptions::default()).await
+}
+
+/// Like [`open`], with options. They override the keyspace and the certificates of a profile.
+pub async fn open_with(address: &str, options: ClientOptions) -> Result<Database, Error> {
+    if is_key_text(address) {
+        let address = hide(address).to_owned();
+        return Err(Error::BadAddress { address });
+    }
+    let (endpoints, options) = if address.ends_with(".profile") {
+        let profile = Profile::load(address).map_err(|error| Error::Certificates(error.into_tls()))?;
+        (profile.endpoints.clone(), profile.complete(options))
+    } else {
+        (
+            address.split(',').map(|endpoint| endpoint.trim().to_owned()).collect(),
+            options,
+        )
+    };
+    Ok(TxnClient::connect(&endpoints, options).await?.into())
+}
+
+/// The database shares the client's connections, so a program can move to it one call at a time.
+impl From<TxnClient> for Database {
+    fn from(client: TxnClient) -> Database {
+        let isolation = Isolation::Serializable;
+        Database { client, isolation }
+    }
+}
+
+impl Database {
+    /// Returns the value of `key`, or `None` if there is none.
+    pub async fn get(&self, key: impl Key) -> Result<Option<Bytes>, Error> {
+        self.snapshot().await?.get(key).await
+    }
+
+    /// Like [`Database::get`], with the commit timestamp and the expiry.
+    pub async fn get_entry(&self, key: impl Key) -> Result<Option<Entry>, Error> {
+        self.snapshot().await?.get_entry(key).await
+    }
+
+    /// Returns the values of `keys` at one moment, in the same order.
+    pub async fn get_many(&self, keys: impl IntoIterator<Item = impl Key>) -> Result<Vec<Option<Bytes>>, Error> {
+        self.snapshot().await?.get_many(keys).await
+    }
+
+    /// Streams the pairs of a prefix or a range in key order, as they were when the stream was first polled.
+    pub fn scan(&self, keys: impl Keys) -> Scan {
+        self.scan_with(keys, ScanOptions::default())
+    }
+
+    /// Like [`Database::scan`], with a limit, in reverse or without values.
+    pub fn scan_with(&self, keys: impl Keys, options: ScanOptions) -> Scan {
+        let attempts = stream::unfold(Some((self.clone(), keys.into_range())), move |state| async move {
+            let (db, range) = state?;
+            let snapshot = db.snapshot().await;
+            Some(match snapshot {
+                Ok(snapshot) => (snapshot.scan_with(range, options), None),
+                Err(error) => {
+                    let retry = (error.hint() == Hint::Retry).then_some((db, range));
+                    (stream::iter([Err(error)]).boxed(), retry)
+                }
+            })
+        });
+        attempts.flatten().boxed()
+    }
+
+    /// Sets `key`, and makes it permanent.
+    pub async fn put(&self, key: impl Key, value: impl AsRef<[u8]>) -> Result<(), Error> {
+        self.put_with_ttl(key, value, Expiry::Never).await
+    }
+
+    /// Sets `key` to a value that expires after a [`Duration`], or as another [`Expiry`] says.
+    pub async fn put_with_ttl(&self, key: impl Key, value: impl AsRef<[u8]>, ttl: impl Into<Expiry>) -> Result<(), Error> {
+        let put = Mutation::put(key.into_key(), Bytes::copy_from_slice(value.as_ref()));
+        let expiry: Expiry = ttl.into();
+        self.apply([], [expiry.apply_to(put)]).await.map(drop)
+    }
+
+    /// Deletes `key` if it exists.
+    pub async fn delete(&self, key: impl Key) -> Result<(), Error> {
+        self.apply([], [Mutation::delete(key.into_key())]).await.map(drop)
+    }
+
+    /// Commits all `mutations` if all `checks` hold, atomically and at most once. A failed check is a result, not an error. The
+    /// TTL of a mutation is exact. See [`TxnClient::apply`] for its cost and its errors.
+    pub async fn apply(&self, checks: impl Into<Vec<Check>>, mutations: impl Into<Vec<Mutation>>) -> Result<Applied, Error> {
+        let mutations = Vec::from_iter(mutations.into().into_iter().map(Mutation::with_exact_ttl));
+        self.client.apply(checks.into(), mutations).await
+    }
+
+    /// Calls `function` in a serializable transaction, commits it, and returns the function's result. After a conflict or a
+    /// temporary failure, it calls the function again, so the function should have no other effects. At most one attempt commits.
+    ///
+    /// The compiler cannot prove that this future is `Send` if `function` captures a reference. In a spawned task, pass an
+    /// `async move` closure that owns its captures.
+    ///
+    /// # Errors
+    /// An error of the function rolls the transaction back. After [`Error::Undetermined`], pass [`Error::token`] to
+    /// [`Database::outcome`]. After any other error, no attempt commits.
+    pub async fn run<T, E: From<Error>>(&self, function: impl AsyncFnMut(&mut Transaction) -> Result<T, E>) -> Result<T, E> {
+        Ok(self.run_with(RunOptions::default(), function).await?.0)
+    }
+
+    /// Like [`Database::run`], with options. Also returns the commit timestamp, or `None` if there was nothing to commit.
+    pub async fn run_with<T, E: From<Error>>(
+        &self,
+        options: RunOptions,
+        mut function: impl AsyncFnMut(&mut Transaction) -> Result<T, E>,
+    ) -> Result<(T, Option<Ts>), E> {
+        let mut run = self.client.with_isolation(self.isolation).start_run(options);
+        loop {
+            let mut txn = Transaction::new(run.begin().await?);
+            match function(&mut txn).await {
+                Ok(result) => {
+                    if let RunStep::Committed(commit_ts) = run.commit(txn.into_inner()).await? {
+                        return Ok((result, commit_ts));
+                    }
+                }
+                Err(error) => {
+                    if !run.abort(txn.into_inner()).await {
+                        return Err(error);
+                    }
+                }
+            }
+        }
+    }
+
+    /// Begins a serializable transaction that you commit yourself. Unlike [`Database::run`], it leaves conflicts to the caller;
+    /// see [`Error::is_conflict`].
+    pub fn begin(&self) -> Transaction {
+        self.begin_with(TxnOptions::default())
+    }
+
+    /// Like [`Database::begin`], with options.
+    pub fn begin_with(&self, options: TxnOptions) -> Transaction {
+        Transaction::new(self.client.with_isolation(self.isolation).begin(options))
+    }
+
+    /// Returns a view of the data as it is now.
+    pub async fn snapshot(&self) -> Result<Snapshot, Error> {
+        Ok(self.snapshot_at(self.timestamp().await?))
+    }
+
+    /// Returns a view of the data at an earlier [`Database::timestamp`] or commit.
+    pub fn snapshot_at(&self, ts: Ts) -> Snapshot {
+        Snapshot(self.client.snapshot(ts))
+    }
+
+    /// Watches a prefix or a range for changes. [`KeyRange::key`](crate::KeyRange::key) selects a single key.
+    pub async fn watch(&self, keys: impl Keys, options: WatchOptions) -> Result<Watch, WatchError> {
+        self.client.watch(keys.into_range(), options).await
+    }
+
+    /// Waits until the lock at `key` is free, and acquires it; see [`TxnClient::lock`].
+    pub async fn lock(&self, key: impl Key, options: LeaseOptions) -> Result<Lease, Error> {
+        self.client.lock(key.into_key(), options).await
+    }
+
+    /// Returns the [value](LeaseOptions::value) of a lock's holder, or `None` if the lock is free.
+    pub async fn holder(&self, key: impl Key) -> Result<Option<Bytes>, Error> {
+        self.client.holder(key.into_key()).await
+    }
+
+    /// Settles a write by the token of its [`Error::Undetermined`]. Unless it is committed, this rolls it back permanently.
+    pub async fn outcome(&self, token: &CommitToken) -> Result<Outcome, Error> {
+        self.client.outcome(token).await
+    }
+
+    /// Returns a timestamp that is greater than all earlier ones.
+    pub async fn timestamp(&self) -> Result<Ts, Error> {
+        self.client.timestamp().await
+    }
+
+    /// Returns request, latency, retry and region cache metrics.
+    pub fn metrics(&self) -> Metrics {
+        self.client.metrics()
+    }
+
+    /// Returns the same database with another deadline per call.
+    #[must_use]
+    pub fn with_deadline(&self, deadline: Duration) -> Database {
+        let (client, isolation) = (self.client.with_deadline(deadline), self.isolation);
+        Database { client, isolation }
+    }
+
+    /// Returns the same database with another isolation for its transactions.
+    #[must_use]
+    pub fn with_isolation(&self, isolation: Isolation) -> Database {
+        let client = self.client.clone();
+        Database { client, isolation }
+    }
+
+    /// Returns the isolation of its transactions.
+    pub fn isolation(&self) -> Isolation {
+        self.isolation
+    }
+
+    /// Returns TiKV's API for the same keys and connections. It keeps its own defaults.
+    pub fn txn_client(&self) -> &TxnClient {
+        &self.client
+    }
+
+    /// Ends the database's watches and its waits for locks. Clones stay usable, and the connections close with the last of them.
+    pub fn close(self) {
+        self.client.close();
+    }
+}

@@ -1,0 +1,55 @@
+//! The reads of a database at one timestamp.
+
+use base::Ts;
+use bytes::Bytes;
+
+use super::{Entry, Key, Keys, Scan};
+use crate::{Error, Pair, ReadFrom, ScanOptions};
+
+/// A view whose reads all see the same moment; see [`Database::snapshot`](super::Database::snapshot).
+#[derive(Clone)]
+pub struct Snapshot(pub(super) crate::Snapshot);
+
+impl Snapshot {
+    /// Selects the replicas that serve its reads.
+    #[must_use]
+    pub fn read_from(self, from: ReadFrom) -> Snapshot {
+        Snapshot(self.0.read_from(from))
+    }
+
+    pub fn ts(&self) -> Ts {
+        self.0.ts()
+    }
+
+    /// Returns the value of `key`, or `None` if there is none.
+    pub async fn get(&self, key: impl Key) -> Result<Option<Bytes>, Error> {
+        self.0.get(key.into_key()).await
+    }
+
+    /// Like [`Snapshot::get`], with the commit timestamp and the expiry.
+    pub async fn get_entry(&self, key: impl Key) -> Result<Option<Entry>, Error> {
+        Ok(self.0.get_exact_entry(key.into_key()).await?.map(Entry::new))
+    }
+
+    /// Returns the values of `keys` in the same order.
+    pub async fn get_many(&self, keys: impl IntoIterator<Item = impl Key>) -> Result<Vec<Option<Bytes>>, Error> {
+        let keys = Vec::from_iter(keys.into_iter().map(Key::into_key));
+        Ok(values_of(&keys, &self.0.batch_get(keys.clone()).await?))
+    }
+
+    /// Streams the pairs of a prefix or a range in key order.
+    pub fn scan(&self, keys: impl Keys) -> Scan {
+        self.scan_with(keys, ScanOptions::default())
+    }
+
+    /// Like [`Snapshot::scan`], with a limit, in reverse or without values.
+    pub fn scan_with(&self, keys: impl Keys, options: ScanOptions) -> Scan {
+        self.0.scan(keys.into_range(), options)
+    }
+}
+
+/// Looks up each key in `pairs`, which are sorted.
+pub(super) fn values_of(keys: &[Bytes], pairs: &[Pair]) -> Vec<Option<Bytes>> {
+    let position = |key: &Bytes| pairs.binary_search_by(|pair| pair.0.cmp(key)).ok();
+    keys.iter().map(|key| position(key).map(|at| pairs[at].1.clone())).collect()
+}
