@@ -21,22 +21,22 @@ static ferrite_result *wait_for(ferrite_call *call) {
 
 int main(int count, char *arguments[]) {
     ferrite_call *call;
-    ferrite_raw_connect(count > 1 ? arguments[1] : "127.0.0.1:2379", "deadline=10s", NULL, NULL, &call);
+    ferrite_open(count > 1 ? arguments[1] : "127.0.0.1:2379", "deadline=10s", NULL, NULL, &call);
     ferrite_result *result = wait_for(call);
     if (result == NULL) {
         return 1;
     }
-    ferrite_raw *raw = ferrite_result_take_raw(result);
+    ferrite_txns *db = ferrite_result_take_txns(result);
     ferrite_result_free(result);
 
-    ferrite_raw_put(raw, text("greeting"), text("hello"), 0, NULL, NULL, &call);
+    ferrite_txns_put(db, text("greeting"), text("hello"), 0, NULL, NULL, &call);
     ferrite_result_free(wait_for(call));
-    ferrite_raw_get(raw, text("greeting"), NULL, NULL, &call);
+    ferrite_txns_get(db, text("greeting"), NULL, NULL, &call);
     result = wait_for(call);
     ferrite_bytes value;
     if (ferrite_result_value(result, &value)) {
         printf("%.*s\n", (int)value.len, (const char *)value.data);
     }
     ferrite_result_free(result);
-    ferrite_raw_free(raw);
+    ferrite_txns_free(db);
 }

@@ -30,7 +30,7 @@ static uint64_t change_settings(const ferrite_txns *txns) {
 }
 
 int main(int count, char *arguments[]) {
-    ferrite_result *result = must(CALL(ferrite_txns_connect, count > 1 ? arguments[1] : pd, client_options()));
+    ferrite_result *result = must(CALL(ferrite_open, count > 1 ? arguments[1] : pd, client_options()));
     ferrite_txns *txns = ferrite_result_take_txns(result);
     ferrite_result_free(result);
     result = must(CALL(ferrite_txns_watch, txns, text("settings/"), text(""), "match=prefix,snapshot"));

@@ -2,7 +2,8 @@
  *
  * Rules for all functions:
  * - A handle (`ferrite_raw`, `ferrite_txns`, `ferrite_txn`, `ferrite_snapshot`, `ferrite_scan`, `ferrite_watch`, `ferrite_lease`,
- *   `ferrite_call`, `ferrite_result`) is valid on any thread until it is freed. Use its `ferrite_*_free` function, never free().
+ *   `ferrite_tuple`, `ferrite_call`, `ferrite_result`) is valid on any thread until it is freed. Use its `ferrite_*_free`
+ *   function, never free().
  * - Keys and values are binary. Arguments are copied before a function returns. Strings are NUL-terminated UTF-8.
  * - A function with `done`, `user` and `call` starts a call and returns immediately. On completion, `done(user, result)` runs
  *   once on a library thread and must not block. If `done` is NULL, `ferrite_call_wait` returns the result.
@@ -107,6 +108,29 @@ typedef enum ferrite_check_kind {
   FERRITE_CHECK_KIND_AT_MOST = 5,
 } ferrite_check_kind;
 
+// The type of a tuple's element, and the fields that it uses.
+typedef enum ferrite_element_kind {
+  FERRITE_ELEMENT_KIND_NULL = 0,
+  // `bytes`.
+  FERRITE_ELEMENT_KIND_BYTES = 1,
+  // `bytes`, in UTF-8.
+  FERRITE_ELEMENT_KIND_TEXT = 2,
+  // A nested tuple, whose key is `bytes`.
+  FERRITE_ELEMENT_KIND_TUPLE = 3,
+  // `integer`.
+  FERRITE_ELEMENT_KIND_INTEGER = 4,
+  // An integer beyond `int64_t`. `bytes` is its big-endian magnitude of up to 255 bytes, and `integer` is its sign, 1 or -1.
+  FERRITE_ELEMENT_KIND_BIG_INTEGER = 5,
+  // `real`, stored in 32 bits.
+  FERRITE_ELEMENT_KIND_FLOAT = 6,
+  // `real`.
+  FERRITE_ELEMENT_KIND_DOUBLE = 7,
+  // `integer`, which is 0 or 1.
+  FERRITE_ELEMENT_KIND_BOOL = 8,
+  // 16 `bytes`.
+  FERRITE_ELEMENT_KIND_UUID = 9,
+} ferrite_element_kind;
+
 // What a mutation does to its key. A counter is a signed 64-bit integer in decimal digits. If its key is absent, add, min and
 // max store their operand.
 typedef enum ferrite_mutation_kind {
@@ -149,6 +173,9 @@ typedef struct ferrite_scan ferrite_scan;
 
 // A read-only snapshot at one timestamp; may be used from any thread.
 typedef struct ferrite_snapshot ferrite_snapshot;
+
+// A tuple and its key, which sorts by the elements. Data read from it is valid until it is freed.
+typedef struct ferrite_tuple ferrite_tuple;
 
 // A transaction; may be used from any thread. Its calls take effect in the order in which they were started.
 // Freeing an unfinished transaction rolls it back.
@@ -255,6 +282,15 @@ typedef struct ferrite_checksum {
 // must not commit it, roll it back or free it.
 typedef bool (*ferrite_txn_function)(void *user, const struct ferrite_txn *txn);
 
+// One element of a tuple.
+typedef struct ferrite_element {
+  // A `ferrite_element_kind`.
+  uint32_t kind;
+  struct ferrite_bytes bytes;
+  int64_t integer;
+  double real;
+} ferrite_element;
+
 #ifdef __cplusplus
 extern "C" {
 #endif // __cplusplus
@@ -317,6 +353,89 @@ bool ferrite_is_library_thread(void);
 // # Safety
 // `call` must be NULL or not freed yet.
 void ferrite_call_free(struct ferrite_call *call);
+
+// Opens a database: `ferrite_result_take_txns`. It takes the arguments of `ferrite_txns_connect`, and its handle has the same
+// functions, with three differences:
+//
+// - Transactions are serializable, unless they have the option `serializable=false`.
+// - A TTL is exact, and is not rounded up to a whole second.
+// - A commit fails if one of the transaction's calls is in flight, or if one of its writes has failed and no savepoint has undone
+//   that write.
+//
+// # Safety
+// The rules at the top of this header apply.
+void ferrite_open(const char *endpoints,
+                  const char *options,
+                  ferrite_done done,
+                  void *user,
+                  struct ferrite_call **call);
+
+// Reads the current value of a key: `ferrite_result_value`.
+//
+// # Safety
+// The rules at the top of this header apply.
+void ferrite_txns_get(const struct ferrite_txns *txns,
+                      struct ferrite_bytes key,
+                      ferrite_done done,
+                      void *user,
+                      struct ferrite_call **call);
+
+// Like `ferrite_txns_get`, with the commit timestamp and the expiry: `ferrite_result_entries`.
+//
+// # Safety
+// The rules at the top of this header apply.
+void ferrite_txns_get_entry(const struct ferrite_txns *txns,
+                            struct ferrite_bytes key,
+                            ferrite_done done,
+                            void *user,
+                            struct ferrite_call **call);
+
+// Reads several keys at one moment. Get the pairs that exist with `ferrite_result_pairs`.
+//
+// # Safety
+// The rules at the top of this header apply.
+void ferrite_txns_batch_get(const struct ferrite_txns *txns,
+                            const struct ferrite_bytes *keys,
+                            size_t count,
+                            ferrite_done done,
+                            void *user,
+                            struct ferrite_call **call);
+
+// Creates a scan of a range, as it is when the first page is read. Returns NULL if an argument is NULL.
+//
+// # Safety
+// The rules at the top of this header apply.
+struct ferrite_scan *ferrite_txns_scan(const struct ferrite_txns *txns,
+                                       const struct ferrite_range *range);
+
+// Sets a key. The value expires `ttl_ms` after the commit. With 0, it never expires.
+//
+// # Safety
+// The rules at the top of this header apply.
+void ferrite_txns_put(const struct ferrite_txns *txns,
+                      struct ferrite_bytes key,
+                      struct ferrite_bytes value,
+                      uint64_t ttl_ms,
+                      ferrite_done done,
+                      void *user,
+                      struct ferrite_call **call);
+
+// Deletes a key if it exists.
+//
+// # Safety
+// The rules at the top of this header apply.
+void ferrite_txns_delete(const struct ferrite_txns *txns,
+                         struct ferrite_bytes key,
+                         ferrite_done done,
+                         void *user,
+                         struct ferrite_call **call);
+
+// Makes the commit fail as it does with a call in flight. A wrapper of this library calls it when a call has completed, but its
+// result has not reached the program. A rollback to an earlier savepoint undoes it.
+//
+// # Safety
+// `txn` must be NULL or not freed yet.
+void ferrite_txn_fail_in_flight(const struct ferrite_txn *txn);
 
 // Like `ferrite_txn_put`, for a value that expires `ttl_ms` after the commit, rounded up to a whole second of the clock.
 // With 0, it never expires.
@@ -685,6 +804,12 @@ const char *ferrite_result_hint(const struct ferrite_result *result);
 // `result` must be NULL or not freed yet.
 const char *ferrite_result_token(const struct ferrite_result *result);
 
+// Returns the code of an error, such as `conflict` or `no_grant`; NULL if it has none. Unlike a message, a code never changes.
+//
+// # Safety
+// `result` must be NULL or not freed yet.
+const char *ferrite_result_reason(const struct ferrite_result *result);
+
 // Returns true if the failed call can be retried. A transaction must be retried from its beginning.
 //
 // # Safety
@@ -908,6 +1033,44 @@ void ferrite_scan_next(const struct ferrite_scan *scan,
 // # Safety
 // `scan` must be NULL or not freed yet.
 void ferrite_scan_free(struct ferrite_scan *scan);
+
+// Creates a tuple. Returns NULL if an element is invalid, such as text that is not UTF-8, or if it is nested too deeply.
+//
+// # Safety
+// The rules at the top of this header apply.
+struct ferrite_tuple *ferrite_tuple_pack(const struct ferrite_element *elements,
+                                         size_t count);
+
+// Returns the tuple of a key, or NULL if the key is not a tuple.
+//
+// # Safety
+// The rules at the top of this header apply.
+struct ferrite_tuple *ferrite_tuple_unpack(struct ferrite_bytes key);
+
+// Returns the key of a tuple. For NULL, it returns bytes that every call rejects.
+//
+// # Safety
+// `tuple` must be NULL or not freed yet.
+struct ferrite_bytes ferrite_tuple_key(const struct ferrite_tuple *tuple);
+
+// Returns the range of the longer tuples that begin with this one. For NULL, it returns bounds that every call rejects.
+//
+// # Safety
+// `tuple` must be NULL or not freed yet.
+struct ferrite_range ferrite_tuple_range(const struct ferrite_tuple *tuple);
+
+// Returns the elements of a tuple, and stores their number in `count`.
+//
+// # Safety
+// `tuple` must be NULL or not freed yet; `count` NULL or writable.
+const struct ferrite_element *ferrite_tuple_elements(const struct ferrite_tuple *tuple,
+                                                     size_t *count);
+
+// Frees a tuple.
+//
+// # Safety
+// `tuple` must be NULL or not freed yet.
+void ferrite_tuple_free(struct ferrite_tuple *tuple);
 
 // Frees the handle; calls in flight continue.
 //

@@ -13,6 +13,7 @@
 
 mod batch;
 mod call;
+mod database;
 mod entry;
 mod handle;
 mod lease;
@@ -20,6 +21,7 @@ mod raw;
 mod result;
 mod run;
 mod scan;
+mod tuple;
 mod txn;
 mod value;
 mod watch;
@@ -27,5 +29,5 @@ mod watch;
 /// Returns the ABI version, which increases with each addition.
 #[unsafe(no_mangle)]
 pub extern "C" fn ferrite_abi_version() -> u32 {
-    8
+    9
 }

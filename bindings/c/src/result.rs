@@ -23,6 +23,7 @@ pub struct ResultHandle {
     message: Option<CString>,
     hint: Option<CString>,
     token: Option<CString>,
+    reason: Option<CString>,
 }
 
 /// The kind of an error, or `FERRITE_CLASS_OK` for success.
@@ -141,6 +142,7 @@ impl ResultHandle {
                 failure.token.as_deref().map(text),
             ),
         };
+        let reason = outcome.as_ref().err().and_then(|failure| failure.reason).map(text);
         boxed(ResultHandle {
             outcome,
             pairs,
@@ -149,6 +151,7 @@ impl ResultHandle {
             message,
             hint,
             token,
+            reason,
         })
     }
 
@@ -243,6 +246,17 @@ pub unsafe extern "C" fn ferrite_result_token(result: *const ResultHandle) -> *c
     // SAFETY: guaranteed by the caller.
     let token = unsafe { seen_failure(result).and(result.as_ref()) }.and_then(|result| result.token.as_ref());
     token.map_or(null(), |token| token.as_ptr())
+}
+
+/// Returns the code of an error, such as `conflict` or `no_grant`; NULL if it has none. Unlike a message, a code never changes.
+///
+/// # Safety
+/// `result` must be NULL or not freed yet.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn ferrite_result_reason(result: *const ResultHandle) -> *const c_char {
+    // SAFETY: guaranteed by the caller.
+    let reason = unsafe { seen_failure(result).and(result.as_ref()) }.and_then(|result| result.reason.as_ref());
+    reason.map_or(null(), |reason| reason.as_ptr())
 }
 
 /// Returns true if the failed call can be retried. A transaction must be retried from its beginning.

@@ -297,7 +297,7 @@ static void faults(const char *endpoint) {
     ferrite_call_cancel(NULL);
     CHECK(strcmp(ferrite_class_name(FERRITE_CLASS_CONFLICT), "conflict") == 0);
     CHECK(strcmp(ferrite_class_name(99), "unknown") == 0);
-    CHECK(ferrite_abi_version() == 8);
+    CHECK(ferrite_abi_version() == 9);
 }
 
 /* A commit succeeds without a rejected write only if the program has looked at its error. */

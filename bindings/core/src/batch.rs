@@ -36,6 +36,17 @@ impl Expiry {
             )),
         }
     }
+
+    pub(crate) fn apply_to(self, mutation: Mutation) -> Mutation {
+        match self {
+            Expiry::Never => mutation,
+            Expiry::After(ttl) => mutation.with_ttl(ttl),
+            Expiry::At(expires_at) => mutation.until(expires_at),
+            Expiry::AfterMs(ttl_ms) => mutation.with_ttl_ms(ttl_ms),
+            Expiry::AtMs(expires_at_ms) => mutation.until_ms(expires_at_ms),
+            Expiry::Kept => mutation.keep_ttl(),
+        }
+    }
 }
 
 /// Builds a check. The kinds are 0 exists, 1 absent, 2 value, 3 commit timestamp, 4 at least and 5 at most. The last two have
@@ -68,12 +79,5 @@ pub fn mutation(kind: u32, key: Bytes, value: Bytes, operand: i64, expiry: Expir
         5 => Mutation::put(key, value).keep_ttl(),
         _ => return Err(Failure::configuration(format!("a mutation has kind {kind}: expected 0 to 5"))),
     };
-    Ok(match expiry {
-        Expiry::Never => mutation,
-        Expiry::After(ttl) => mutation.with_ttl(ttl),
-        Expiry::At(expires_at) => mutation.until(expires_at),
-        Expiry::AfterMs(ttl_ms) => mutation.with_ttl_ms(ttl_ms),
-        Expiry::AtMs(expires_at_ms) => mutation.until_ms(expires_at_ms),
-        Expiry::Kept => mutation.keep_ttl(),
-    })
+    Ok(expiry.apply_to(mutation))
 }

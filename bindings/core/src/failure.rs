@@ -8,6 +8,8 @@ use client::{Error, ErrorCode, Hint, PdError, WatchError};
 
 use crate::Receipt;
 
+const INCOMPLETE_HINT: &str = "wait for every call of a transaction; to continue after a failed write, roll back to a savepoint";
+
 /// The kind of a failure. Numbers and names are the same in every language, and never change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
@@ -160,6 +162,22 @@ impl Failure {
         }
     }
 
+    pub(crate) fn failed_write(error: &str) -> Failure {
+        Failure::incomplete(&format!("one of its writes failed: {error}"))
+    }
+
+    pub(crate) fn in_flight() -> Failure {
+        Failure::incomplete("the program had not waited for one of its calls")
+    }
+
+    fn incomplete(cause: &str) -> Failure {
+        let message = format!("the transaction was rolled back, because {cause}");
+        Failure {
+            reason: Some(ErrorCode::Incomplete.name()),
+            ..Failure::new(Class::Aborted, message, INCOMPLETE_HINT)
+        }
+    }
+
     pub(crate) fn unstarted_write() -> Failure {
         let message = "the transaction was rolled back, because one of its writes or locks was never started";
         Failure::new(
@@ -268,6 +286,7 @@ impl From<Error> for Failure {
             message,
             hint: match class {
                 Class::LeaseLost => "nothing was committed: stop the work that needs the lock, or acquire it again",
+                _ if code == ErrorCode::Incomplete => INCOMPLETE_HINT,
                 _ if token.is_some() => "pass the error's token to `outcome` before you repeat the write",
                 _ => hint.advice(),
             },

@@ -27,7 +27,7 @@ pub use call::{
     Attended, Call, is_library_thread, poll_once, prepare, spawn, start, start_attended, start_together, wait, wait_for,
     wake_for_completions,
 };
-pub use client::{Applied, Change, ChangeDetails, ChangeKind, Check, Entry, Mutation, Outcome as CommitOutcome, ReadFrom};
+pub use client::{Applied, Change, ChangeDetails, ChangeKind, Check, Entry, Mutation, Outcome as CommitOutcome, ReadFrom, tuple};
 pub use failure::{Class, Failure};
 pub use lease::Lease;
 pub use raw::Raw;

@@ -19,17 +19,12 @@ pub fn connection(address: &str, options: &str) -> Result<(Vec<String>, ClientOp
         let message = "the address is the text of a profile or a key: write it to NAME.profile, and pass that path";
         return Err(Failure::configuration(message.to_owned()));
     }
-    let mut options = client(options)?;
+    let options = client(options)?;
     if !address.ends_with(".profile") {
         return Ok((endpoints(address)?, options));
     }
     let profile = Profile::load(address).map_err(|error| Failure::configuration(base::log::chain(&error).to_string()))?;
-    let defaults = profile.options();
-    if options.api == Api::V1 {
-        options.api = defaults.api;
-    }
-    options.tls = options.tls.or(defaults.tls);
-    Ok((profile.endpoints, options))
+    Ok((profile.endpoints.clone(), profile.complete(options)))
 }
 
 /// Parses [`ClientOptions`], such as `deadline=500ms,keyspace=orders`. `keyspace` and `keyspace-id` select API V2. `ca`, `cert`
@@ -63,7 +58,7 @@ pub fn client(text: &str) -> Result<ClientOptions, Failure> {
 }
 
 /// Parses [`TxnOptions`], such as `pessimistic,lock-wait=no`.
-pub fn txn(text: &str) -> Result<(TxnOptions, Isolation), Failure> {
+pub fn txn(text: &str) -> Result<(TxnOptions, Option<Isolation>), Failure> {
     let (mut options, mut isolation) = Default::default();
     for (name, value) in pairs(text)? {
         set_txn_option(&mut options, &mut isolation, name, value, "")?;
@@ -72,8 +67,8 @@ pub fn txn(text: &str) -> Result<(TxnOptions, Isolation), Failure> {
 }
 
 /// Parses [`RunOptions`]: `lock-after` and the options of [`txn`]. Here `deadline` is that of the whole run.
-pub fn run(text: &str) -> Result<(RunOptions, Isolation), Failure> {
-    let (mut options, mut isolation) = (RunOptions::default(), Isolation::default());
+pub fn run(text: &str) -> Result<(RunOptions, Option<Isolation>), Failure> {
+    let (mut options, mut isolation) = (RunOptions::default(), None);
     for (name, value) in pairs(text)? {
         match name {
             "deadline" => options.deadline = time(name, value)?,
@@ -88,15 +83,15 @@ pub fn run(text: &str) -> Result<(RunOptions, Isolation), Failure> {
 /// `other_names` ends the list of valid names in an error.
 fn set_txn_option(
     options: &mut TxnOptions,
-    isolation: &mut Isolation,
+    isolation: &mut Option<Isolation>,
     name: &str,
     value: &str,
     other_names: &str,
 ) -> Result<(), Failure> {
     match name {
         "pessimistic" => options.pessimistic = flag(name, value)?,
-        "serializable" if flag(name, value)? => *isolation = Isolation::Serializable,
-        "serializable" => *isolation = Isolation::Snapshot,
+        "serializable" if flag(name, value)? => *isolation = Some(Isolation::Serializable),
+        "serializable" => *isolation = Some(Isolation::Snapshot),
         "async-commit" => options.async_commit = flag(name, value)?,
         "one-phase" => options.one_phase = flag(name, value)?,
         "causal" => options.causal = flag(name, value)?,

@@ -39,6 +39,8 @@ pub struct Scan {
     shared: Arc<Local<Shared>>,
     /// The transaction that it reads from, which may be freed first. A call for a page keeps it alive, like any other call.
     owner: Option<Weak<dyn Send + Sync>>,
+    /// Counts the page reads of that transaction that are in flight.
+    page_reads: Weak<()>,
 }
 
 struct Shared {
@@ -86,25 +88,34 @@ impl Scan {
         Scan::of(Err(failure))
     }
 
-    pub(crate) fn owned_by(self, owner: Weak<dyn Send + Sync>) -> Scan {
+    pub(crate) fn owned_by(self, owner: Weak<dyn Send + Sync>, page_reads: Weak<()>) -> Scan {
         let owner = Some(owner);
-        Scan { owner, ..self }
+        Scan {
+            owner,
+            page_reads,
+            ..self
+        }
     }
 
     fn of(shared: Result<Shared, Failure>) -> Scan {
         let shared = Local::new(shared);
-        Scan { shared, owner: None }
+        Scan {
+            shared,
+            owner: None,
+            page_reads: Weak::new(),
+        }
     }
 
     /// Returns a [`Reply::Page`] of up to `pairs_max` pairs, or about 1 MiB if that is 0. The page is empty at the end. After a
     /// failure or cancellation, the next call resumes at the same position. A scan of entries returns [`Reply::Entries`].
     pub fn next(&self, pairs_max: usize) -> impl Future<Output = Outcome> + Send + use<> {
         let (shared, owner) = (self.shared.clone(), self.owner.as_ref().and_then(Weak::upgrade));
+        let in_flight = self.page_reads.upgrade();
         // Call `open` now, so that the read is ordered with the transaction's other calls.
         let unopened = shared.get().ok().filter(|shared| shared.state.get().is_none());
         let opening = unopened.and_then(|shared| shared.open.as_ref()).map(|open| open());
         async move {
-            let (shared, _owner) = (shared.get()?, owner);
+            let (shared, _owner, _in_flight) = (shared.get()?, owner, in_flight);
             if let Some(opening) = opening {
                 let pages = opening.await?;
                 shared.state.get_or_init(|| Mutex::new(pages));

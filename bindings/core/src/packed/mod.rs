@@ -82,7 +82,7 @@ impl Hub {
     pub fn submit(&'static self, handle: u64, operation: u8, id: u64, arguments: &[u8]) -> Option<Vec<u8>> {
         let found = self.find(handle);
         // An operation on a freed handle fails immediately.
-        let is_connect = matches!(operation, op::RAW_CONNECT | op::TXNS_CONNECT);
+        let is_connect = matches!(operation, op::RAW_CONNECT | op::TXNS_CONNECT | op::OPEN);
         let is_quick = found.as_ref().map_or(!is_connect, |handle| is_quick(handle, operation));
         let mut work = self.work(found, operation, arguments);
         if is_quick && let Some(outcome) = crate::poll_once(&mut work) {
@@ -309,6 +309,7 @@ impl Hub {
         read: &mut Reader<'_>,
     ) -> Result<BoxFuture<'static, Outcome>, Failure> {
         let work = match (operation, handle) {
+            (op::OPEN, _) => Txns::open(read.text()?, read.text()?).boxed(),
             (op::RAW_CONNECT, _) => Raw::connect(read.text()?, read.text()?).boxed(),
             (op::TXNS_CONNECT, _) => Txns::connect(read.text()?, read.text()?).boxed(),
             (op::WITH_DEADLINE, Some(Handle::Raw(raw))) => {
@@ -324,13 +325,16 @@ impl Hub {
                 async move { Ok(Reply::Raw(raw)) }.boxed()
             }
             (op::GET, Some(Handle::Raw(raw))) => raw.get(read.bytes()?).boxed(),
+            (op::GET, Some(Handle::Txns(txns))) => txns.get(read.bytes()?).boxed(),
             (op::GET, Some(Handle::Snap(snap))) => snap.get(read.bytes()?).boxed(),
             (op::GET, Some(Handle::Txn(txn))) => txn.get(read.bytes()?).boxed(),
             (op::PUT, Some(Handle::Raw(raw))) => raw.put(read.bytes()?, read.bytes()?, read.optional_time()?).boxed(),
             (op::PUT, Some(Handle::Txn(txn))) => txn.put(read.bytes()?, read.bytes()?).boxed(),
             (op::DELETE, Some(Handle::Raw(raw))) => raw.delete(read.bytes()?).boxed(),
+            (op::DELETE, Some(Handle::Txns(txns))) => txns.delete(read.bytes()?).boxed(),
             (op::DELETE, Some(Handle::Txn(txn))) => txn.delete(read.bytes()?).boxed(),
             (op::BATCH_GET, Some(Handle::Raw(raw))) => raw.batch_get(read.keys()?).boxed(),
+            (op::BATCH_GET, Some(Handle::Txns(txns))) => txns.batch_get(read.keys()?).boxed(),
             (op::BATCH_GET, Some(Handle::Snap(snap))) => snap.batch_get(read.keys()?).boxed(),
             (op::BATCH_GET, Some(Handle::Txn(txn))) => txn.batch_get(read.keys()?).boxed(),
             (op::BATCH_PUT, Some(Handle::Raw(raw))) => raw.batch_put(read.pairs()?, read.optional_time()?).boxed(),
@@ -345,6 +349,7 @@ impl Hub {
             (op::TTL, Some(Handle::Raw(raw))) => raw.ttl(read.bytes()?).boxed(),
             (op::CHECKSUM, Some(Handle::Raw(raw))) => raw.checksum(read.range()?).boxed(),
             (op::SCAN, Some(Handle::Raw(raw))) => self.keep_scan(raw.scan(read.request()?)),
+            (op::SCAN, Some(Handle::Txns(txns))) => self.keep_scan(txns.scan(read.request()?)),
             (op::SCAN, Some(Handle::Snap(snap))) => self.keep_scan(snap.scan(read.request()?)),
             (op::SCAN, Some(Handle::Txn(txn))) => self.keep_scan(txn.scan(read.request()?)),
             (op::NEXT, Some(Handle::Scan(scan))) => scan.next(read.u32()? as usize).boxed(),
@@ -374,7 +379,11 @@ impl Hub {
             (op::ABORT_ATTEMPT, Some(Handle::Txn(txn))) => txn.abort_attempt().boxed(),
             (op::OUTCOME, Some(Handle::Txns(txns))) => txns.outcome(read.text()?).boxed(),
             (op::APPLY, Some(Handle::Txns(txns))) => txns.apply(read.checks()?, read.mutations()?).boxed(),
+            (op::PUT_EXPIRING, Some(Handle::Txns(txns))) => {
+                txns.put_expiring(read.bytes()?, read.bytes()?, read.expiry()?).boxed()
+            }
             (op::PUT_EXPIRING, Some(Handle::Txn(txn))) => txn.put_expiring(read.bytes()?, read.bytes()?, read.expiry()?).boxed(),
+            (op::GET_ENTRY, Some(Handle::Txns(txns))) => txns.get_entry(read.bytes()?).boxed(),
             (op::GET_ENTRY, Some(Handle::Snap(snap))) => snap.get_entry(read.bytes()?).boxed(),
             (op::GET_ENTRY, Some(Handle::Txn(txn))) => txn.get_entry(read.bytes()?).boxed(),
             (op::BATCH_GET_ENTRIES, Some(Handle::Snap(snap))) => snap.batch_get_entries(read.keys()?).boxed(),
@@ -392,6 +401,8 @@ impl Hub {
             (op::ACKNOWLEDGE, Some(Handle::Txn(txn))) => read.u64().map(|receipt| done(|| txn.acknowledge(receipt)))?,
             (op::HOLD, Some(Handle::Txn(txn))) => read.u8().map(|is_unfinished| done(|| txn.hold(is_unfinished != 0)))?,
             (op::RESUME, Some(Handle::Txn(txn))) => done(|| txn.resume()),
+            (op::FAIL_WRITE, Some(Handle::Txn(txn))) => read.text().map(|message| done(|| txn.fail_write(message)))?,
+            (op::FAIL_IN_FLIGHT, Some(Handle::Txn(txn))) => done(|| txn.fail_in_flight()),
             (op::ABANDON, handle @ Some(Handle::Txn(_))) => {
                 let work = self.operate(handle, read.u8()?, read)?;
                 done(|| drop(work))
@@ -415,12 +426,19 @@ impl Hub {
 /// Returns whether an operation usually completes without waiting. Writes of pessimistic transactions do wait for locks.
 fn is_quick(handle: &Handle, operation: u8) -> bool {
     match operation {
-        op::PUT | op::DELETE | op::BATCH_PUT | op::INSERT | op::LOCK_KEYS | op::SAVEPOINT | op::ROLLBACK_TO => {
+        op::PUT
+        | op::PUT_EXPIRING
+        | op::DELETE
+        | op::BATCH_PUT
+        | op::INSERT
+        | op::LOCK_KEYS
+        | op::SAVEPOINT
+        | op::ROLLBACK_TO => {
             matches!(handle, Handle::Txn(_))
         }
         op::BEGIN | op::SCAN | op::SNAPSHOT | op::WITH_DEADLINE | op::WITH_REPLICA_READS | op::METRICS => true,
-        op::CLOSE | op::ACKNOWLEDGE | op::ABANDON | op::RUN | op::PUT_EXPIRING | op::SCAN_ENTRIES => true,
-        op::HOLD | op::RESUME | op::GUARD | op::IS_HELD => true,
+        op::CLOSE | op::ACKNOWLEDGE | op::ABANDON | op::RUN | op::SCAN_ENTRIES => true,
+        op::HOLD | op::RESUME | op::GUARD | op::IS_HELD | op::FAIL_WRITE | op::FAIL_IN_FLIGHT => true,
         _ => false,
     }
 }

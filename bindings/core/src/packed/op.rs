@@ -6,7 +6,7 @@ pub const RAW_CONNECT: u8 = 1;
 pub const TXNS_CONNECT: u8 = 2;
 /// `milliseconds: u64`, on either client. Returns a handle.
 pub const WITH_DEADLINE: u8 = 3;
-/// `key`, on a raw client, snapshot or transaction.
+/// `key`, on either client, a snapshot or a transaction.
 pub const GET: u8 = 4;
 /// `key, value`. On a raw client also `ttl_ms: u64`, where 0 means no expiry.
 pub const PUT: u8 = 5;
@@ -26,7 +26,7 @@ pub const COMPARE_AND_SWAP: u8 = 11;
 pub const TTL: u8 = 12;
 /// `start, end`.
 pub const CHECKSUM: u8 = 13;
-/// `start, end, limit: u64, reverse: u8, keys_only: u8`, on a raw client, snapshot or transaction. A limit of 0 means no limit.
+/// `start, end, limit: u64, reverse: u8, keys_only: u8`, on a client, snapshot or transaction. A limit of 0 means no limit.
 /// Returns a handle as a number.
 pub const SCAN: u8 = 14;
 /// `pairs_max: u32`, on a scan. 0 means one page.
@@ -84,9 +84,9 @@ pub const ABORT_ATTEMPT: u8 = 39;
 pub const OUTCOME: u8 = 40;
 /// `checks, mutations`, on a transactional client.
 pub const APPLY: u8 = 41;
-/// `key, value, expiry`, on a transaction.
+/// `key, value, expiry`, on a transactional client or a transaction.
 pub const PUT_EXPIRING: u8 = 42;
-/// `key`, on a snapshot or transaction. Returns at most one entry.
+/// `key`, on a transactional client, snapshot or transaction. Returns at most one entry.
 pub const GET_ENTRY: u8 = 43;
 /// `keys`, on a snapshot.
 pub const BATCH_GET_ENTRIES: u8 = 44;
@@ -108,3 +108,9 @@ pub const IS_HELD: u8 = 51;
 pub const LOST: u8 = 52;
 /// No arguments.
 pub const RELEASE: u8 = 53;
+/// Like [`TXNS_CONNECT`], for a database; see [`crate::Txns::open`].
+pub const OPEN: u8 = 54;
+/// `message: text`, on a transaction; see [`crate::Txn::fail_write`].
+pub const FAIL_WRITE: u8 = 55;
+/// No arguments, on a transaction; see [`crate::Txn::fail_in_flight`].
+pub const FAIL_IN_FLIGHT: u8 = 56;

@@ -16,6 +16,7 @@
 use client::{Run, RunStep};
 
 use super::Txn;
+use super::api::Rules;
 use super::queue::Access;
 use super::transaction::{Ended, start_background_work};
 use crate::{Outcome, Reply};
@@ -32,6 +33,7 @@ impl Txn {
                 transaction,
                 run,
                 obstacle,
+                rules,
             } = ended.await?;
             let mut run = run.expect(HAS_RUN);
             if let Some(obstacle) = obstacle {
@@ -42,7 +44,7 @@ impl Txn {
                 start_background_work().await;
                 return Ok(Reply::Ts(commit_ts.map(|ts| ts.0)));
             }
-            begin(run).await
+            begin(run, rules).await
         }
     }
 
@@ -51,12 +53,14 @@ impl Txn {
     pub fn abort_attempt(&self) -> impl Future<Output = Outcome> + Send + use<> {
         let ended = self.end(Access::Exclusive, true);
         async move {
-            let Ended { transaction, run, .. } = ended.await?;
+            let Ended {
+                transaction, run, rules, ..
+            } = ended.await?;
             let mut run = run.expect(HAS_RUN);
             if !run.abort(transaction).await {
                 return Ok(Reply::Done);
             }
-            Ok(begin(run).await.unwrap_or(Reply::Done))
+            Ok(begin(run, rules).await.unwrap_or(Reply::Done))
         }
     }
 
@@ -68,7 +72,7 @@ impl Txn {
 }
 
 /// Returns the next attempt as [`Reply::Txn`].
-pub(super) async fn begin(mut run: Box<Run>) -> Outcome {
+pub(super) async fn begin(mut run: Box<Run>, rules: Rules) -> Outcome {
     let transaction = run.begin().await?;
-    Ok(Reply::Txn(Txn::new(transaction, Some(run))))
+    Ok(Reply::Txn(Txn::new(transaction, Some(run), rules)))
 }

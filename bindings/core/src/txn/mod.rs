@@ -1,6 +1,7 @@
 //! The transactional client and its snapshots as handles. `transaction` has the transactions, `queue` orders their calls, and
-//! `attempt` retries them.
+//! `attempt` retries them. `api` has the differences between `open` and TiKV's API.
 
+mod api;
 mod attempt;
 mod queue;
 mod transaction;
@@ -11,35 +12,43 @@ use std::time::Duration;
 use base::Ts;
 use bytes::Bytes;
 use client::{Check, CommitToken, KeyRange, Mutation, ReadFrom, Snapshot, TxnClient};
-use futures::FutureExt;
+use futures::{FutureExt, TryFutureExt};
 
+use self::api::Api;
 pub use self::queue::Receipt;
 pub use self::transaction::Txn;
 use crate::local::{Client, Local};
 use crate::scan::Pages;
-use crate::{Failure, Lease, Outcome, Reply, Scan, ScanRequest, Watch, options};
+use crate::{Expiry, Failure, Lease, Outcome, Reply, Scan, ScanRequest, Watch, options};
 
-/// A client for transactions. Cheap to clone.
+/// A database, or TiKV's client for transactions. Cheap to clone.
 #[derive(Clone)]
-pub struct Txns(Client<TxnClient>);
+pub struct Txns(Client<Api>);
 
 /// A read-only snapshot. Clones share its timestamp.
 #[derive(Clone)]
 pub struct Snap(Arc<Local<LazySnapshot>>);
 
 struct LazySnapshot {
-    client: TxnClient,
+    client: Api,
     from: ReadFrom,
     /// Unset until the first read if no timestamp was given. The deadline then applies separately to the timestamp and the read.
     taken: OnceLock<Snapshot>,
 }
 
 impl Txns {
-    /// Connects with the text forms of [`options`]. Returns [`Reply::Txns`].
+    /// Opens a [`client::Database`] with the text forms of [`options`]. Returns [`Reply::Txns`].
+    pub async fn open(endpoints: String, options: String) -> Outcome {
+        let (endpoints, options) = options::connection(&endpoints, &options)?;
+        let db = client::open_with(&endpoints.join(","), options).await?;
+        Ok(Reply::Txns(Txns(Client::new(Ok(Api::Open(db))))))
+    }
+
+    /// Connects a [`TxnClient`] with the text forms of [`options`]. Returns [`Reply::Txns`].
     pub async fn connect(endpoints: String, options: String) -> Outcome {
         let (endpoints, options) = options::connection(&endpoints, &options)?;
         let client = TxnClient::connect(&endpoints, options).await?;
-        Ok(Reply::Txns(Txns(Client::new(Ok(client)))))
+        Ok(Reply::Txns(Txns(Client::new(Ok(Api::Tikv(client))))))
     }
 
     /// Returns a clone with a different deadline per call, which its transactions inherit.
@@ -47,12 +56,44 @@ impl Txns {
         Txns(Client::new(self.0.get().map(|client| client.with_deadline(deadline))))
     }
 
+    /// Reads the current value. Returns [`Reply::Value`].
+    pub fn get(&self, key: Bytes) -> impl Future<Output = Outcome> + Send + use<> {
+        self.snapshot(0, ReadFrom::Leader).get(key)
+    }
+
+    /// Returns [`Reply::Entries`] with at most one entry.
+    pub fn get_entry(&self, key: Bytes) -> impl Future<Output = Outcome> + Send + use<> {
+        self.snapshot(0, ReadFrom::Leader).get_entry(key)
+    }
+
+    /// Returns [`Reply::Pairs`].
+    pub fn batch_get(&self, keys: Vec<Bytes>) -> impl Future<Output = Outcome> + Send + use<> {
+        self.snapshot(0, ReadFrom::Leader).batch_get(keys)
+    }
+
+    /// Creates a scan of the data as it is at the first page read.
+    pub fn scan(&self, request: ScanRequest) -> Scan {
+        self.snapshot(0, ReadFrom::Leader).scan(request)
+    }
+
+    /// Commits one put. Returns [`Reply::Done`].
+    pub fn put_expiring(&self, key: Bytes, value: Bytes, expiry: Expiry) -> impl Future<Output = Outcome> + Send + use<> {
+        let put = expiry.apply_to(Mutation::put(key, value));
+        self.apply(Vec::new(), vec![put]).map_ok(|_| Reply::Done)
+    }
+
+    /// Commits one delete. Returns [`Reply::Done`].
+    pub fn delete(&self, key: Bytes) -> impl Future<Output = Outcome> + Send + use<> {
+        self.apply(Vec::new(), vec![Mutation::delete(key)]).map_ok(|_| Reply::Done)
+    }
+
     /// Returns [`Reply::Txn`] immediately. A transaction first contacts the cluster when it reads, locks or commits.
     pub fn begin(&self, options: String) -> impl Future<Output = Outcome> + Send + use<> {
         let client = self.0.get();
         async move {
             let (client, (options, isolation)) = (client?, options::txn(&options)?);
-            Ok(Reply::Txn(Txn::new(client.with_isolation(isolation).begin(options), None)))
+            let (client, rules) = client.transactions(isolation);
+            Ok(Reply::Txn(Txn::new(client.begin(options), None, rules)))
         }
     }
 
@@ -62,8 +103,8 @@ impl Txns {
         let client = self.0.get();
         async move {
             let (client, (options, isolation)) = (client?, options::run(&options)?);
-            let run = Box::new(client.with_isolation(isolation).start_run(options));
-            attempt::begin(run).await
+            let (client, rules) = client.transactions(isolation);
+            attempt::begin(Box::new(client.start_run(options)), rules).await
         }
     }
 

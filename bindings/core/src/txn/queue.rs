@@ -13,6 +13,8 @@
 //! **Unfinished work.** A callback that the program has not waited for may write once an earlier call has completed. A binding
 //! therefore places a *hold* before the commit, and lifts it when those callbacks have run. A call during the hold proves that the
 //! commit would lack a part of the transaction, so the hold becomes an obstacle.
+//!
+//! Only TiKV's API acknowledges rejections and holds commits. The simpler rule of `open` needs neither.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -47,6 +49,8 @@ pub(super) enum Obstacle {
     /// Work that the program has not waited for could still write.
     UnfinishedWork,
     Rejected(Box<Failure>),
+    /// The commit fails with this.
+    Failed(Box<Failure>),
 }
 
 #[derive(Clone, Default)]
@@ -127,6 +131,11 @@ impl Queue {
 
     pub fn resume(&self) {
         lift_hold(self.state());
+    }
+
+    /// Returns true if all calls have ended.
+    pub fn is_empty(&self) -> bool {
+        self.state().calls.is_empty()
     }
 
     pub fn has_unstarted(&self) -> bool {
@@ -220,6 +229,7 @@ impl Turn {
             Some((Obstacle::UnfinishedRollback, _)) => Err(Failure::unfinished_rollback()),
             Some((Obstacle::UnfinishedWork, _)) => Err(Failure::unfinished_work()),
             Some((Obstacle::Rejected(failure), _)) => Err(failure.unhandled()),
+            Some((Obstacle::Failed(failure), _)) => Err(Failure::clone(failure)),
         }
     }
 }

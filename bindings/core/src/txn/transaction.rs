@@ -10,6 +10,7 @@ use futures::future::BoxFuture;
 use futures::{FutureExt, TryFutureExt};
 use tokio::sync::{RwLock, RwLockWriteGuard};
 
+use super::api::Rules;
 use super::queue::{Access, Obstacle, Queue, Receipt, Turn, Write};
 use crate::local::Local;
 use crate::scan::Pages;
@@ -19,6 +20,7 @@ use crate::{Expiry, Failure, Outcome, Reply, Scan, ScanRequest};
 ///
 /// Its calls take effect in the order in which their methods were called, so each future must be started or dropped promptly.
 /// Dropping the future of a write fails the commit. So does a rejected write, unless [`Failure::acknowledge`] is called first.
+/// In a transaction from [`Txns::open`](super::Txns::open), any failed write fails the commit, and so does a call in flight.
 #[derive(Clone)]
 pub struct Txn(Arc<Local<Shared>>);
 
@@ -29,6 +31,9 @@ struct Shared {
     deadline: Duration,
     /// True if it belongs to a run, which alone may end it.
     is_attempt: bool,
+    rules: Rules,
+    /// Each page read of a scan holds a clone, because it takes no turn in the queue.
+    page_reads: Arc<()>,
 }
 
 struct State {
@@ -46,6 +51,7 @@ pub(super) struct Ended {
     pub run: Option<Box<Run>>,
     /// Why it must not commit.
     pub obstacle: Option<Failure>,
+    pub rules: Rules,
 }
 
 impl Drop for State {
@@ -58,11 +64,16 @@ impl Drop for State {
 }
 
 impl Txn {
-    pub(super) fn new(transaction: Transaction, run: Option<Box<Run>>) -> Txn {
+    pub(super) fn new(mut transaction: Transaction, run: Option<Box<Run>>, rules: Rules) -> Txn {
+        if rules == Rules::Open {
+            transaction.require_all_writes();
+        }
         Txn(Local::new(Ok(Shared {
             queue: Queue::default(),
             deadline: transaction.deadline(),
             is_attempt: run.is_some(),
+            rules,
+            page_reads: Arc::default(),
             state: RwLock::new(State {
                 transaction: Some(transaction),
                 savepoints: Vec::new(),
@@ -98,9 +109,10 @@ impl Txn {
     /// Creates a scan that includes the writes that were started before its first page read. It does not keep the transaction or
     /// its locks alive.
     pub fn scan(&self, request: ScanRequest) -> Scan {
-        if let Err(failure) = self.0.get() {
-            return Scan::failed(failure);
-        }
+        let page_reads = match self.0.get() {
+            Ok(shared) => Arc::downgrade(&shared.page_reads),
+            Err(failure) => return Scan::failed(failure),
+        };
         let shared = Arc::downgrade(&self.0);
         let owner = shared.clone();
         let scan = Scan::unopened(move || {
@@ -111,7 +123,7 @@ impl Txn {
             });
             async move { opened?.await }.boxed()
         });
-        scan.owned_by(owner)
+        scan.owned_by(owner, page_reads)
     }
 
     /// Returns [`Reply::Value`].
@@ -131,6 +143,7 @@ impl Txn {
 
     /// Returns [`Reply::Done`].
     pub fn put_expiring(&self, key: Bytes, value: Bytes, expiry: Expiry) -> impl Future<Output = Outcome> + Send + use<> {
+        let expiry = self.0.get().map_or(expiry, |shared| shared.rules.expiry(expiry));
         self.write(Box::new(move |txn| match expiry {
             Expiry::Never => txn.put(key, value).map_ok(|()| Reply::Done).boxed(),
             Expiry::After(ttl) => txn.put_with_ttl(key, value, ttl).map_ok(|()| Reply::Done).boxed(),
@@ -201,7 +214,8 @@ impl Txn {
             } = &mut *state;
             let transaction = transaction.as_mut().ok_or_else(Failure::closed)?;
             let Some((savepoint, created)) = usize::try_from(number).ok().and_then(|number| savepoints.get(number)) else {
-                return Err(turn.reject(Failure::configuration(format!("savepoint {number} does not exist"))));
+                let failure = Failure::configuration(format!("savepoint {number} does not exist"));
+                return Err(shared.rules.report(turn.reject(failure)));
             };
             transaction.rollback_to(savepoint);
             shared.queue.undo(*created..=turn.number);
@@ -215,12 +229,15 @@ impl Txn {
         let ended = self.end(Access::Commit, false);
         async move {
             let Ended {
-                transaction, obstacle, ..
+                transaction,
+                obstacle,
+                rules,
+                ..
             } = ended.await?;
             if let Some(obstacle) = obstacle {
                 return Err(obstacle);
             }
-            let committed = transaction.commit().await?;
+            let committed = transaction.commit().await.map_err(|error| rules.report(error))?;
             start_background_work().await;
             Ok(Reply::Ts(committed.map(|ts| ts.0)))
         }
@@ -230,6 +247,20 @@ impl Txn {
     pub fn rollback(&self) -> impl Future<Output = Outcome> + Send + use<> {
         let ended = self.end(Access::Exclusive, false);
         async move { Ok(ended.await?.transaction.rollback().await.map(|()| Reply::Done)?) }
+    }
+
+    /// Fails the commit, because a write failed in the binding before it got here. A rollback to an earlier savepoint undoes this.
+    pub fn fail_write(&self, message: String) {
+        if let Ok(shared) = self.0.get() {
+            shared.fail_commit(Failure::failed_write(&message));
+        }
+    }
+
+    /// Fails the commit, because the result of a call has not reached the program.
+    pub fn fail_in_flight(&self) {
+        if let Ok(shared) = self.0.get() {
+            shared.fail_commit(Failure::in_flight());
+        }
     }
 
     /// Announces a write that the binding will start later. A commit fails unless the receipt was acknowledged by then. Returns
@@ -296,8 +327,8 @@ impl Txn {
                 let mut state = shared.enter(&mut turn).await;
                 let write = turn.write.take().expect("the turn was created with a write");
                 match write(state.transaction.as_mut().ok_or_else(Failure::closed)?).await {
-                    Err(error) if error.is_rejection() => Err(turn.reject(error.into())),
-                    outcome => Ok(outcome?),
+                    Err(error) if error.is_rejection() && shared.rules == Rules::Tikv => Err(turn.reject(error.into())),
+                    outcome => outcome.map_err(|error| shared.rules.report(error)),
                 }
             });
             shared.limit(is_ready, call).await
@@ -311,12 +342,13 @@ impl Txn {
             self.0.get().and_then(|shared| shared.join_to_end(access, by_run)),
         );
         async move {
-            let mut turn = turn?;
-            let mut state = txn.0.get()?.enter(&mut turn).await;
+            let (shared, mut turn) = (txn.0.get()?, turn?);
+            let mut state = shared.enter(&mut turn).await;
             Ok(Ended {
                 transaction: state.transaction.take().ok_or_else(Failure::closed)?,
                 run: state.run.take(),
                 obstacle: turn.check_obstacles().err(),
+                rules: shared.rules,
             })
         }
     }
@@ -344,8 +376,23 @@ impl Shared {
             (false, true) => Err(Failure::configuration(
                 "the transaction is not an attempt of a run: commit it or roll it back".into(),
             )),
-            _ => Ok(self.queue.join(access, None)),
+            _ => {
+                if self.rules == Rules::Open && access == Access::Commit && self.has_call_in_flight() {
+                    self.fail_commit(Failure::in_flight());
+                }
+                Ok(self.queue.join(access, None))
+            }
         }
+    }
+
+    fn has_call_in_flight(&self) -> bool {
+        !self.queue.is_empty() || Arc::strong_count(&self.page_reads) > 1
+    }
+
+    fn fail_commit(&self, failure: Failure) {
+        self.queue
+            .join(Access::Read, None)
+            .obstruct(Obstacle::Failed(Box::new(failure)));
     }
 
     /// Waits for an exclusive turn, and reports the writes that were dropped before it to the client.
