@@ -1,13 +1,13 @@
 // Prints the settings, changes them, and prints the changes as the watch reports them: `watch_settings [ENDPOINTS]`.
-#include <ferrite/client.hpp>
+#include <ferrite/database.hpp>
 #include <iostream>
 
 int main(int count, char* arguments[]) {
-    auto txns = ferrite::txn_client::connect(count > 1 ? arguments[1] : "127.0.0.1:2379", "deadline=20s").get().value();
-    auto watch = txns.watch_prefix("settings/", "snapshot").get().value();
+    auto db = ferrite::open(count > 1 ? arguments[1] : "127.0.0.1:2379", "deadline=20s").get().value();
+    auto watch = db.watch("settings/", "snapshot").get().value();
 
     std::vector mutations = {ferrite::mutation::put("settings/color", "blue"), ferrite::mutation::remove("settings/size")};
-    std::uint64_t commit_ts = txns.apply({}, mutations).get().value().commit_ts;
+    std::uint64_t commit_ts = db.apply({}, mutations).get().value().commit_ts;
 
     watch
         .for_each([&](const ferrite::change_batch& batch) {

@@ -1,6 +1,6 @@
 // Tests behavior that is specific to C++: blocking in a coroutine, reads that are destroyed, and the functions of a blocking run.
 // The argument is the endpoint of a cluster.
-#include <ferrite/client.hpp>
+#include <ferrite/database.hpp>
 
 #include <cstdlib>
 #include <iostream>
@@ -97,6 +97,49 @@ void blocking_run_commits_only_a_function_that_succeeds(const ferrite::txn_clien
     check(txns.run(read).value() == "function", "a function that fails commits nothing");
 }
 
+void open_commits_only_after_all_results_were_retrieved(const ferrite::database& db) {
+    for (bool is_kept : {false, true}) {
+        std::vector<ferrite::call<ferrite::done>> kept;
+        int calls = 0;
+        auto run = db.run([&](ferrite::txn& txn) {
+            calls++;
+            auto put = txn.put("idiom/ignored", "");
+            // Calls run in order, so the put has completed after this.
+            txn.put("idiom/retrieved", "").get().value();
+            if (is_kept) {
+                kept.push_back(std::move(put));
+            }
+        });
+        check(!run && run.error().reason == "incomplete" && calls == 1, "an ignored call fails the run without a retry");
+    }
+    auto values = db.get_many({"idiom/ignored", "idiom/retrieved"}).get().value();
+    check(!values.at(0) && !values.at(1), "nothing was committed");
+}
+
+void open_throws_a_conflict_as_its_own_type(const ferrite::database& db) {
+    ferrite::txn txn = db.begin().get().value();
+    check(txn.scan({"idiom/a", "idiom/b"}).next().get().value().empty(), "the range is empty");
+    db.put("idiom/a", "", std::chrono::minutes(1)).get().value();
+    txn.put("idiom/b", "").get().value();
+    try {
+        txn.commit().get().value();
+        check(false, "the commit conflicts");
+    } catch (const ferrite::conflict_error&) {
+    }
+}
+
+void pack_converts_the_types_of_a_program() {
+    using namespace std::literals;
+    ferrite::tuple key = ferrite::pack("a", "b"sv, -1, std::size_t{300}, true, nullptr, ferrite::pack(2U));
+    check(ferrite::bytes_view(key).text() == "\2a\0\2b\0\x13\xfe\x16\1\x2c\x27\0\5\x15\2\0"sv, "the key has its bytes");
+    check(std::get<std::int64_t>(key.at(3)) == 300, "an unsigned integer is an integer");
+    try {
+        ferrite::pack("\xff");
+        check(false, "text must be UTF-8");
+    } catch (const std::invalid_argument&) {
+    }
+}
+
 }  // namespace
 
 int main(int count, char* arguments[]) {
@@ -106,4 +149,9 @@ int main(int count, char* arguments[]) {
     blocking_run_commits_only_a_function_that_succeeds(txns);
     txns.close();
     check(txns.timestamp().get().error().kind == ferrite::kind::closed, "a closed client rejects calls");
+
+    ferrite::database db = ferrite::open(arguments[count - 1], "deadline=20s").get().value();
+    open_commits_only_after_all_results_were_retrieved(db);
+    open_throws_a_conflict_as_its_own_type(db);
+    pack_converts_the_types_of_a_program();
 }

@@ -12,6 +12,7 @@
 #include <cstdint>
 #include <deque>
 #include <exception>
+#include <functional>
 #include <limits>
 #include <memory>
 #include <mutex>
@@ -84,6 +85,8 @@ struct error {
     std::optional<std::string> key;
     /// Identifies an undetermined commit or batch, for txn_client::outcome().
     std::optional<std::string> token;
+    /// A code such as `conflict` or `no_grant`, or empty. Unlike the message, it never changes.
+    std::string reason{};
 
     std::string_view name() const { return ferrite_class_name(static_cast<std::uint32_t>(kind)); }
 };
@@ -97,6 +100,12 @@ public:
 
 private:
     ferrite::error error_;
+};
+
+/// The exception for a transaction that has lost a race with another one.
+class conflict_error : public failed {
+public:
+    using failed::failed;
 };
 
 /// A value or an error, like C++23's std::expected.
@@ -124,9 +133,13 @@ public:
 
 private:
     void check() const {
-        if (!has_value()) {
-            throw failed(std::get<1>(content_));
+        if (has_value()) {
+            return;
         }
+        if (error().reason == "conflict") {
+            throw conflict_error(error());
+        }
+        throw failed(error());
     }
 
     std::variant<T, ferrite::error> content_;
@@ -150,6 +163,11 @@ struct freed {
 template <class H, void (*F)(H*)>
 using unique = std::unique_ptr<H, freed<H, F>>;
 
+/// Lets one wrapper pass the handle of another to the C interface.
+struct access {
+    static auto* handle(const auto& wrapper) { return wrapper.handle_.get(); }
+};
+
 /// Converts a duration to milliseconds. A negative one becomes 0.
 inline std::uint64_t millis(std::chrono::milliseconds time) { return time.count() < 0 ? 0 : static_cast<std::uint64_t>(time.count()); }
 
@@ -164,6 +182,9 @@ inline ferrite::error error_of(const ferrite_result* result) {
     }
     if (const char* token = ferrite_result_token(result)) {
         error.token = token;
+    }
+    if (const char* reason = ferrite_result_reason(result)) {
+        error.reason = reason;
     }
     return error;
 }
@@ -264,14 +285,17 @@ public:
     using shape = T (*)(detail::result_ptr);
 
     call(call&& other) noexcept
-        : state_(std::exchange(other.state_, nullptr)), shape_(other.shape_), orphans_(std::move(other.orphans_)) {}
+        : state_(std::exchange(other.state_, nullptr)), shape_(other.shape_), orphans_(std::move(other.orphans_)),
+          on_end_(std::exchange(other.on_end_, nullptr)) {}
     call& operator=(call&& other) noexcept {
         std::swap(state_, other.state_);
         std::swap(shape_, other.shape_);
         std::swap(orphans_, other.orphans_);
+        std::swap(on_end_, other.on_end_);
         return *this;
     }
     ~call() {
+        end(false);
         if (orphans_ != nullptr) {
             orphans_->add(state_);
         } else if (state_ != nullptr) {
@@ -320,10 +344,20 @@ public:
         return read;
     }
 
+    /// Calls `observer` once: with true when the result is retrieved, or with false when the call is destroyed before that.
+    void on_end(std::function<void(bool)> observer) { on_end_ = std::move(observer); }
+
 private:
     call(detail::state* state, shape shape) : state_(state), shape_(shape) {}
 
+    void end(bool is_retrieved) {
+        if (on_end_) {
+            std::exchange(on_end_, nullptr)(is_retrieved);
+        }
+    }
+
     result<T> take() {
+        end(true);
         orphans_.reset();
         detail::result_ptr ended(std::exchange(state_->result, nullptr));
         if (ended == nullptr) {
@@ -343,6 +377,7 @@ private:
     shape shape_;
     /// Set for the read of a scan or watch, until its result is retrieved.
     std::shared_ptr<detail::orphans> orphans_;
+    std::function<void(bool)> on_end_;
 };
 
 /// A coroutine that starts immediately. Wait for it with `get()`, which blocks, or with `co_await`.

@@ -1,4 +1,4 @@
-// The C++20 client for Ferrite and TiKV. It is a header-only wrapper of the C interface (ferrite_client.h).
+// TiKV's API in C++20, as a header-only wrapper of the C interface (ferrite_client.h). New programs use <ferrite/database.hpp>.
 //
 // Each request starts immediately and returns a call<T>. get() blocks for its result<T>, and co_await suspends for it. A
 // coroutine is resumed on a thread of the library and must not block there: get() fails instead. Arguments are copied before
@@ -157,6 +157,7 @@ private:
 };
 
 namespace detail {
+template <class Txn>
 struct attempts;
 }
 
@@ -209,7 +210,7 @@ public:
         return write(ferrite_txn_put_keeping_ttl, key.raw(), value.raw());
     }
     /// Lets the transaction commit only while the lease is held. Otherwise the commit fails with kind::lease_lost.
-    call<done> guard(const lease& held) { return write(ferrite_txn_guard, held.handle_.get()); }
+    call<done> guard(const lease& held) { return write(ferrite_txn_guard, detail::access::handle(held)); }
     call<done> batch_put(std::span<const pair_view> pairs) {
         auto raw = detail::raw(pairs);
         return write(ferrite_txn_batch_put, raw.data(), raw.size());
@@ -249,7 +250,8 @@ public:
     call<done> rollback() { return write(ferrite_txn_rollback); }
 
 private:
-    friend struct detail::attempts;
+    friend struct detail::attempts<transaction>;
+    ferrite_txn* ending() const { return handle_.get(); }
 
     template <class F>
     call<std::optional<value>> read(F function, bytes_view key) const {
@@ -307,7 +309,7 @@ struct returned {
     bool is_success() const { return value.has_value() && value->has_value(); }
 
     /// Returns the result of a run that has no further attempt. `ended` is the result of the last attempt's end.
-    R finish(const result<std::optional<transaction>>& ended) {
+    R finish(const auto& ended) {
         if (thrown) {
             std::rethrow_exception(thrown);
         }
@@ -318,29 +320,30 @@ struct returned {
     }
 };
 
-/// The loops of txn_client::run(). The library decides when to retry.
+/// The loops of run(). The library decides when to retry.
+template <class Txn>
 struct attempts {
     /// Commits an attempt or rolls it back. The call returns the next attempt, if there is a retry.
-    static call<std::optional<transaction>> end(transaction& txn, bool is_success) {
+    static call<std::optional<Txn>> end(Txn& txn, bool is_success) {
         auto* function = is_success ? &ferrite_txn_commit_attempt : &ferrite_txn_abort_attempt;
-        return call<std::optional<transaction>>::begin(next, [&](auto... to) { function(txn.handle_.get(), to...); });
+        return call<std::optional<Txn>>::begin(next, [&](auto... to) { function(txn.ending(), to...); });
     }
 
-    static std::optional<transaction> next(result_ptr ended) {
+    static std::optional<Txn> next(result_ptr ended) {
         if (ferrite_txn* handle = ferrite_result_take_txn(ended.get())) {
-            return transaction(handle);
+            return Txn(handle);
         }
         return std::nullopt;
     }
 
     /// T is what the function returns. The last parameter selects the overload.
     template <class F, class T, class R = typename run_result<T>::type>
-    static R run(call<transaction> first, F function, std::type_identity<T>) {
-        result<transaction> begun = first.get();
+    static R run(call<Txn> first, F function, std::type_identity<T>) {
+        result<Txn> begun = first.get();
         if (!begun) {
             return begun.error();
         }
-        for (transaction txn = *std::move(begun);;) {
+        for (Txn txn = *std::move(begun);;) {
             returned<R> attempt;
             try {
                 if constexpr (std::is_void_v<T>) {
@@ -352,7 +355,7 @@ struct attempts {
             } catch (...) {
                 attempt.on_exception();
             }
-            result<std::optional<transaction>> ended = end(txn, attempt.is_success()).get();
+            result<std::optional<Txn>> ended = end(txn, attempt.is_success()).get();
             if (!ended || !ended->has_value()) {
                 return attempt.finish(ended);
             }
@@ -362,12 +365,12 @@ struct attempts {
 
     /// `function` is stored in the coroutine's frame, so its captures outlive each attempt.
     template <class F, class T, class R = typename run_result<T>::type>
-    static task<R> run(call<transaction> first, F function, std::type_identity<task<T>>) {
-        result<transaction> begun = co_await first;
+    static task<R> run(call<Txn> first, F function, std::type_identity<task<T>>) {
+        result<Txn> begun = co_await first;
         if (!begun) {
             co_return begun.error();
         }
-        transaction txn = *std::move(begun);
+        Txn txn = *std::move(begun);
         for (;;) {
             returned<R> attempt;
             try {
@@ -377,8 +380,8 @@ struct attempts {
             } catch (...) {
                 attempt.on_exception();
             }
-            call<std::optional<transaction>> ending = end(txn, attempt.is_success());
-            result<std::optional<transaction>> ended = co_await ending;
+            call<std::optional<Txn>> ending = end(txn, attempt.is_success());
+            result<std::optional<Txn>> ended = co_await ending;
             if (!ended || !ended->has_value()) {
                 co_return attempt.finish(ended);
             }
@@ -461,7 +464,7 @@ public:
             [](detail::result_ptr result) { return transaction(ferrite_result_take_txn(result.get())); },
             [&](auto... to) { ferrite_txns_begin_run(handle_.get(), options.c_str(), to...); });
         using returns = std::decay_t<std::invoke_result_t<F&, transaction&>>;
-        return detail::attempts::run(std::move(first), std::move(function), std::type_identity<returns>{});
+        return detail::attempts<transaction>::run(std::move(first), std::move(function), std::type_identity<returns>{});
     }
     /// Commits all mutations if all checks hold, atomically and at most once. The checks see the state before the mutations. A
     /// key can have one mutation. A failed check is not an error. A counter that overflows or is not numeric is kind::refused.
@@ -513,12 +516,14 @@ public:
         });
     }
 
-private:
-    friend watchable;
+protected:
     explicit txn_client(ferrite_txns* handle) : handle_(handle) {}
-    void start_watch(auto... arguments) const { ferrite_txns_watch(handle_.get(), arguments...); }
 
     detail::unique<ferrite_txns, ferrite_txns_free> handle_;
+
+private:
+    friend watchable;
+    void start_watch(auto... arguments) const { ferrite_txns_watch(handle_.get(), arguments...); }
 };
 
 }  // namespace ferrite

@@ -31,7 +31,7 @@ public:
     }
 
 private:
-    friend class transaction;
+    friend struct detail::access;
     static bool flag(detail::result_ptr result) { return detail::number(std::move(result)) != 0; }
 
     detail::unique<ferrite_lease, ferrite_lease_free> handle_;
