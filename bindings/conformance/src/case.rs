@@ -14,6 +14,20 @@ struct File {
     case: Vec<Case>,
 }
 
+/// The API that a runner tests.
+#[derive(Clone, Copy, Debug, Deserialize, PartialEq, Eq)]
+#[serde(rename_all = "kebab-case")]
+pub enum Api {
+    /// `TxnClient` and `RawClient`.
+    Tikv,
+    /// The `open` of a language that uses the Rust client.
+    Open,
+    /// Python's blocking `open`. It was released with the commit rule of `TxnClient`, and its calls cannot be cancelled.
+    Blocking,
+    /// Go's `Open`, which uses the HTTP API.
+    Http,
+}
+
 /// A sequence of steps.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -21,9 +35,11 @@ pub struct Case {
     pub name: String,
     /// What the case checks. It is printed on failure.
     pub shows: String,
-    /// Whether clients of the HTTP API run it too. That API has no raw keys and no pessimistic locks.
+    /// Whether it needs only what the HTTP API has: no raw keys and no pessimistic locks. All APIs then run it, not only TiKV's.
     #[serde(default)]
-    pub http: bool,
+    http: bool,
+    /// The APIs that run it, instead of those that `http` selects.
+    apis: Option<Vec<Api>>,
     pub steps: Vec<Step>,
 }
 
@@ -43,13 +59,13 @@ pub struct Step {
     pub sleep: Option<Span>,
     /// Cancels the operation of this name.
     pub call: Option<String>,
-    /// Clients of the HTTP API omit this step, as they do all raw operations.
-    #[serde(default)]
-    native: bool,
+    /// The APIs that run this step, if not all of its case. Only TiKV's runs raw operations.
+    apis: Option<Vec<Api>>,
 
     pub on: Option<String>,
     pub r#as: Option<String>,
     pub options: Option<String>,
+    /// A key such as `(user,7)` is a tuple of text and integers.
     pub key: Option<String>,
     pub value: Option<String>,
     /// Replaces `value` with a generated value of this size.
@@ -112,6 +128,8 @@ pub struct Step {
     pub gives_count: Option<usize>,
     /// The expected error class.
     pub fails: Option<ExpectedError>,
+    /// The expected error code.
+    pub reason: Option<String>,
     pub retryable: Option<bool>,
     pub swapped: Option<bool>,
     pub ttl: Option<Lifetime>,
@@ -160,13 +178,24 @@ pub enum Lifetime {
     AtMost(u64),
 }
 
+impl Case {
+    pub fn applies_to(&self, api: Api) -> bool {
+        self.apis
+            .as_ref()
+            .map_or(self.http || api == Api::Tikv, |apis| apis.contains(&api))
+    }
+}
+
 impl Step {
     pub fn timeout(&self) -> Duration {
         self.within.map_or(Duration::from_secs(30), |within| within.0)
     }
 
-    pub fn is_native(&self) -> bool {
-        self.native || self.r#do.as_ref().is_some_and(|operation| operation.starts_with("raw."))
+    pub fn applies_to(&self, api: Api) -> bool {
+        let is_raw = self.r#do.as_ref().is_some_and(|operation| operation.starts_with("raw."));
+        self.apis
+            .as_ref()
+            .map_or(!is_raw || api == Api::Tikv, |apis| apis.contains(&api))
     }
 
     fn check(&self) -> Result<()> {

@@ -23,4 +23,5 @@ mod table;
 pub mod tuples;
 pub mod victim;
 
+pub use case::Api;
 pub use run::{Setup, run};

@@ -5,7 +5,7 @@ use std::process::ExitCode;
 
 use anyhow::Context;
 use clap::{Parser, Subcommand};
-use conformance::Setup;
+use conformance::{Api, Setup};
 
 /// Test the clients of all languages.
 #[derive(Parser)]
@@ -31,12 +31,20 @@ enum Verb {
         /// Like --runner, for a client of the HTTP API. It connects to entry ports, and runs the cases with `http = true`.
         #[arg(long = "http-runner", value_name = "LANGUAGE=COMMAND")]
         http_runners: Vec<String>,
+        /// Like --runner, for a language's `open`.
+        #[arg(long = "open-runner", value_name = "LANGUAGE=COMMAND")]
+        open_runners: Vec<String>,
+        /// Like --runner, for Python's blocking `open`.
+        #[arg(long = "blocking-runner", value_name = "LANGUAGE=COMMAND")]
+        blocking_runners: Vec<String>,
         /// Run only the cases whose name contains this text.
         #[arg(long)]
         only: Option<String>,
     },
     /// Act as the Rust runner, which reads operations from standard input.
     Rust,
+    /// Act as the runner of Rust's `open`.
+    OpenRunner,
     /// Act as the Rust program of tests/tuples/compare.py.
     #[command(hide = true)]
     Tuples,
@@ -124,12 +132,19 @@ fn run(verb: Verb) -> anyhow::Result<bool> {
             cases,
             runners,
             http_runners,
+            open_runners,
+            blocking_runners,
             only,
         } => conformance::run(&Setup {
             ferrite,
             cases,
-            runners: commands("rust", &runners)?,
-            http_runners: parse_runners(&http_runners)?,
+            runners: [
+                with_api(Api::Tikv, commands("rust", &runners)?),
+                with_api(Api::Open, parse_runners(&open_runners)?),
+                with_api(Api::Blocking, parse_runners(&blocking_runners)?),
+                with_api(Api::Http, parse_runners(&http_runners)?),
+            ]
+            .concat(),
             only,
             victim: std::env::current_exe()?,
         }),
@@ -172,7 +187,8 @@ fn run(verb: Verb) -> anyhow::Result<bool> {
             drop(runtime);
             conformance::load::run(args).map(|()| true)
         }
-        Verb::Rust => conformance::rust::run(&runtime).map(|()| true),
+        Verb::Rust => conformance::rust::run(&runtime, false).map(|()| true),
+        Verb::OpenRunner => conformance::rust::run(&runtime, true).map(|()| true),
         Verb::Tuples => conformance::tuples::run().map(|()| true),
         Verb::Victim { endpoint, keys } => {
             let keys: anyhow::Result<Vec<_>> = keys.split(',').map(conformance::protocol::unhex).collect();
@@ -199,6 +215,13 @@ fn commands(verb: &str, runners: &[String]) -> anyhow::Result<Vec<(String, Strin
     let mut commands = vec![("rust".to_owned(), format!("{} {verb}", itself.display()))];
     commands.extend(parse_runners(runners)?);
     Ok(commands)
+}
+
+fn with_api(api: Api, commands: Vec<(String, String)>) -> Vec<(Api, String, String)> {
+    commands
+        .into_iter()
+        .map(|(language, command)| (api, language, command))
+        .collect()
 }
 
 fn parse_runners(runners: &[String]) -> anyhow::Result<Vec<(String, String)>> {

@@ -62,6 +62,12 @@
 //! The function of `txns.run` reads the counter at `key` for update, and writes and returns the next number. In its first
 //! `conflicts` calls, it also adds 100 to the key with a batch in between. With `then=fail` it finally fails with an error of its
 //! own, to which the runner responds `ok` without a value. With `then=commit` it tries to commit the transaction itself.
+//!
+//! # Runners of `open`
+//!
+//! Their `txns.connect` opens a database. It also has the reads of a snapshot, and `txns.put`, `txns.put_keeping_ttl` and
+//! `txns.delete`. A snapshot at the greatest timestamp is the database itself. With `tuple=true`, the runner unpacks `key` or
+//! `prefix`, and passes the tuple. Every `ttl_ms` goes to the API's one TTL argument. An error also has its code as `reason`.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;

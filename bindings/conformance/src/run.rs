@@ -10,8 +10,9 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use base::MonoTime;
+use client::tuple::{self, Element, Tuple};
 
-use crate::case::{Case, ExpectedError, ExpectedValue, Lifetime, Step, load};
+use crate::case::{Api, Case, ExpectedError, ExpectedValue, Lifetime, Step, load};
 use crate::cluster::Cluster;
 use crate::protocol::{Line, hex, hex_pairs, unhex};
 use crate::runner::Runner;
@@ -22,10 +23,8 @@ pub struct Setup {
     pub ferrite: PathBuf,
     /// The directory of the cases.
     pub cases: PathBuf,
-    /// Languages and the commands of their runners.
-    pub runners: Vec<(String, String)>,
-    /// The same for the clients of the HTTP API.
-    pub http_runners: Vec<(String, String)>,
+    /// Each runner's API, language and command.
+    pub runners: Vec<(Api, String, String)>,
     /// Runs only the cases whose name contains this text.
     pub only: Option<String>,
     /// The binary that acts as a crashing client when run as `BINARY victim ENDPOINT KEYS`.
@@ -35,7 +34,7 @@ pub struct Setup {
 /// A runner and its state in the current case.
 struct Participant {
     runner: Runner,
-    uses_http: bool,
+    api: Api,
     /// The prefix of all its keys in this case.
     prefix: String,
     saved: BTreeMap<String, u64>,
@@ -54,21 +53,22 @@ pub fn run(setup: &Setup) -> Result<bool> {
     }
     ensure!(!cases.is_empty(), "no case in {}", setup.cases.display());
     ensure!(!setup.runners.is_empty(), "no runner was given");
-    let runners = [&setup.runners[..], &setup.http_runners[..]].concat();
+    let runners = &setup.runners;
     let begun = MonoTime::now();
     // In a case that spans regions, each language has keys on both sides of a region boundary.
     let spans = |case: &&Case| case.name.contains("spans-regions");
     let boundaries = cases
         .iter()
         .filter(spans)
-        .flat_map(|case| runners.iter().map(|(language, _)| prefix(case, language) + "m"));
-    let mut cluster = Cluster::start_with(&setup.ferrite, &Vec::from_iter(boundaries), !setup.http_runners.is_empty())?;
+        .flat_map(|case| runners.iter().map(|(_, language, _)| prefix(case, language) + "m"));
+    let uses_http = runners.iter().any(|(api, ..)| *api == Api::Http);
+    let mut cluster = Cluster::start_with(&setup.ferrite, &Vec::from_iter(boundaries), uses_http)?;
     cluster.keep_leaders()?;
     let mut participants = Vec::new();
-    for (index, (language, command)) in runners.iter().enumerate() {
+    for (api, language, command) in runners {
         participants.push(Participant {
             runner: Runner::start(language, command)?,
-            uses_http: index >= setup.runners.len(),
+            api: *api,
             prefix: String::new(),
             saved: BTreeMap::new(),
             tokens: BTreeMap::new(),
@@ -77,9 +77,11 @@ pub fn run(setup: &Setup) -> Result<bool> {
             fault: None,
         });
     }
-    let mut table = Table::new(runners.iter().map(|(language, _)| language.clone()));
+    let mut table = Table::new(runners.iter().map(|(_, language, _)| language.clone()));
     for case in &cases {
-        let (running, exempt) = participants.split_at_mut(if case.http { runners.len() } else { setup.runners.len() });
+        participants.sort_by_key(|participant| !case.applies_to(participant.api));
+        let count = participants.partition_point(|participant| case.applies_to(participant.api));
+        let (running, exempt) = participants.split_at_mut(count);
         for participant in exempt {
             table.exempt(&case.name, &participant.runner.language);
         }
@@ -186,7 +188,7 @@ impl Drop for Victim {
 fn run_step(cluster: &Cluster, participants: &mut [Participant], step: &Step, number: usize) {
     let mut sent = Vec::new();
     for participant in participants.iter_mut().filter(|participant| participant.fault.is_none()) {
-        if participant.uses_http && step.is_native() {
+        if !step.applies_to(participant.api) {
             continue;
         }
         match begin(cluster, participant, step) {
@@ -274,6 +276,8 @@ fn line(cluster: &Cluster, participant: &Participant, step: &Step) -> Result<Lin
     set("read_from", step.read_from.clone());
     set("key", step.key.as_ref().map(key).transpose()?);
     set("prefix", step.prefix.as_ref().map(key).transpose()?);
+    let is_tuple = step.key.iter().chain(&step.prefix).any(|key| key.starts_with('('));
+    set("tuple", is_tuple.then(|| "true".into()));
     set("value", step.value_bytes.map(long_value).or(hexed(&step.value)?));
     set("expected", hexed(&step.expected)?);
     set("new", hexed(&step.new)?);
@@ -317,7 +321,7 @@ fn line(cluster: &Cluster, participant: &Participant, step: &Step) -> Result<Lin
         // The cluster runs API V2, so a keyspace is required.
         let options = [step.options.as_deref(), Some("keyspace=DEFAULT")];
         set("options", Some(options.into_iter().flatten().collect::<Vec<_>>().join(",")));
-        let endpoints = if participant.uses_http {
+        let endpoints = if participant.api == Api::Http {
             cluster.entry_ports.join(",")
         } else {
             cluster.endpoint.clone()
@@ -403,6 +407,9 @@ fn check(participant: &mut Participant, step: &Step, answer: &Line) -> Result<()
         // A language may report these classes in its own idiom, without a hint.
         let is_ours = !["cancelled", "closed"].contains(&class);
         ensure!(!is_ours || !answer.bytes("hint")?.is_empty(), "it has no hint: {answer}");
+        if let Some(reason) = &step.reason {
+            ensure!(answer.text("reason") == reason, "expected reason={reason}: {answer}");
+        }
         if let Some(retryable) = step.retryable {
             ensure!(
                 answer.flag("retryable") == retryable,
@@ -474,8 +481,13 @@ fn check(participant: &mut Participant, step: &Step, answer: &Line) -> Result<()
 }
 
 impl Participant {
-    /// Adds this language's prefix to a key of the case.
+    /// Adds this language's prefix to a key of the case. In a tuple, it becomes the first element.
     fn key(&self, key: &str) -> Result<Vec<u8>> {
+        if let Some(list) = key.strip_prefix('(').and_then(|key| key.strip_suffix(')')) {
+            let texts = [self.prefix.as_str()].into_iter().chain(list.split(','));
+            let elements = texts.map(|text| text.parse().map_or_else(|_| Element::from(text), Element::Int));
+            return Ok(tuple::pack(Tuple(elements.collect())).into());
+        }
         Ok([self.prefix.as_bytes(), &bytes(key)?].concat())
     }
 

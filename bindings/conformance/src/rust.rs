@@ -1,6 +1,7 @@
 //! The Rust runner, which uses `client` without a binding.
 
 mod applications;
+mod open;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -28,6 +29,9 @@ enum Handle {
     Txn(Arc<tokio::sync::Mutex<Option<Open>>>),
     Watch(Arc<tokio::sync::Mutex<Watch>>),
     Lease(Arc<Lease>),
+    Database(client::Database),
+    View(client::database::Snapshot),
+    SharedTxn(Arc<open::SharedTxn>),
 }
 
 struct Open {
@@ -39,6 +43,27 @@ struct Open {
 struct State {
     handles: Mutex<BTreeMap<String, Handle>>,
     calls: Mutex<BTreeMap<u64, AbortHandle>>,
+    uses_open: bool,
+}
+
+impl State {
+    fn find(&self, name: &str) -> Result<Handle> {
+        let found = self.handles.lock().unwrap().get(name).cloned();
+        found.with_context(|| format!("there is no {name}"))
+    }
+
+    /// Stores the handle that a request has created, and returns the response.
+    fn keep(&self, line: &Line, handle: Handle) -> Line {
+        self.handles.lock().unwrap().insert(line.text("as").to_owned(), handle);
+        Line::new(line.id, "ok")
+    }
+
+    fn lease(&self, line: &Line) -> Option<Arc<Lease>> {
+        match self.handles.lock().unwrap().get(line.text("lease")) {
+            Some(Handle::Lease(lease)) => Some(lease.clone()),
+            _ => None,
+        }
+    }
 }
 
 /// A client error, the use of a finished transaction, or a mistake in the case.
@@ -70,9 +95,12 @@ impl From<anyhow::Error> for Failure {
     }
 }
 
-/// Serves operations from standard input until it ends.
-pub fn run(runtime: &Runtime) -> Result<()> {
-    let state = Arc::new(State::default());
+/// Serves operations from standard input until it ends. With `uses_open`, its transactional client is a database.
+pub fn run(runtime: &Runtime, uses_open: bool) -> Result<()> {
+    let state = Arc::new(State {
+        uses_open,
+        ..State::default()
+    });
     for text in std::io::stdin().lines() {
         let line = Line::parse(&text?)?;
         if line.what == "cancel" {
@@ -112,6 +140,7 @@ fn error_line(id: u64, failure: Failure) -> Line {
     match failure {
         Failure::Client(error) => applications::with_token(line, &error)
             .with("class", class(&error))
+            .with("reason", error.code().name())
             .with(
                 "retryable",
                 matches!(error.hint(), Hint::Retry | Hint::RetryTransaction).to_string(),
@@ -159,22 +188,11 @@ pub(crate) fn class(error: &Error) -> &'static str {
 
 async fn operate(state: &State, line: &Line) -> Result<Line, Failure> {
     let (object, verb) = line.what.split_once('.').unwrap_or((&line.what, ""));
-    let on = || -> Result<Handle> {
-        let handles = state.handles.lock().unwrap();
-        handles
-            .get(line.text("on"))
-            .cloned()
-            .with_context(|| format!("there is no {}", line.text("on")))
-    };
-    let keep = |handle| {
-        state.handles.lock().unwrap().insert(line.text("as").to_owned(), handle);
-        Ok(Line::new(line.id, "ok"))
-    };
-    let guard = match state.handles.lock().unwrap().get(line.text("lease")) {
-        Some(Handle::Lease(lease)) => Some(lease.guard()),
-        _ => None,
-    };
+    let on = || state.find(line.text("on"));
+    let keep = |handle| Ok(state.keep(line, handle));
+    let guard = state.lease(line).map(|lease| lease.guard());
     match (object, verb) {
+        ("txns" | "snapshot" | "txn", _) if state.uses_open => Box::pin(open::operate(state, verb, line)).await,
         ("raw", "connect") => {
             let client = RawClient::connect(&endpoints(line), client_options(line)?).await?;
             keep(Handle::Raw(client))
@@ -240,14 +258,20 @@ async fn operate(state: &State, line: &Line) -> Result<Line, Failure> {
                 })))))
             }
             (Handle::Txns(client), "run") => applications::run(client.with_isolation(isolation(line)), line).await,
-            (Handle::Txns(client), "apply") => applications::apply(&client, guard, line).await,
+            (Handle::Txns(client), "apply") => {
+                let (checks, mutations) = applications::batch(guard, line)?;
+                Ok(applications::applied(line, client.apply(checks, mutations).await?))
+            }
             (Handle::Txns(client), "lock") => {
                 let lease = client.lock(line.bytes("key")?, applications::lease_options(line)?).await?;
                 let token = number(line, lease.token().0);
                 keep(Handle::Lease(Arc::new(lease))).and(Ok(token))
             }
             (Handle::Txns(client), "holder") => Ok(value(line, client.holder(line.bytes("key")?).await?)),
-            (Handle::Txns(client), "outcome") => applications::outcome(&client, line).await,
+            (Handle::Txns(client), "outcome") => Ok(applications::outcome(
+                line,
+                client.outcome(&line.text("token").parse()?).await?,
+            )),
             (Handle::Txns(client), "metrics") => Ok(value(line, Some(client.metrics().to_string().into()))),
             (Handle::Txns(client), "with_deadline") => keep(Handle::Txns(client.with_deadline(deadline(line)?))),
             (Handle::Txns(client), "gc") => Ok(number(line, client.gc(Ts(line.number("ts")?)).await?.0)),

@@ -62,7 +62,7 @@ impl std::fmt::Display for Table {
                     None if self.exempt.contains(&(case.clone(), language.clone())) => "n/a",
                     None => "-",
                 };
-                write!(line, "  {cell:>6}")?;
+                write!(line, "  {cell:>0$}", language.len().max(6))?;
             }
             writeln!(f, "{line}")?;
         }

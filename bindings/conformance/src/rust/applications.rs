@@ -9,8 +9,7 @@ use base::Ts;
 use base::apply::decode_counter;
 use bytes::Bytes;
 use client::{
-    Applied, Check, CommitToken, Entry, Error, ExactEntry, LeaseOptions, Mutation, Outcome, RunOptions, Snapshot, Transaction,
-    TxnClient,
+    Applied, Check, Entry, Error, ExactEntry, LeaseOptions, Mutation, Outcome, RunOptions, Snapshot, Transaction, TxnClient,
 };
 use futures::TryStreamExt;
 
@@ -78,27 +77,30 @@ pub(super) async fn run(client: TxnClient, line: &Line) -> Result<Line, Failure>
     }
 }
 
-pub(super) async fn apply(client: &TxnClient, guard: Option<Check>, line: &Line) -> Result<Line, Failure> {
+pub(super) fn batch(guard: Option<Check>, line: &Line) -> Result<(Vec<Check>, Vec<Mutation>)> {
     let checks = list(line.text("checks"))
         .map(check)
         .chain(guard.map(Ok))
         .collect::<Result<Vec<_>>>()?;
     let mutations = list(line.text("mutations")).map(mutation).collect::<Result<Vec<_>>>()?;
-    Ok(match client.apply(checks, mutations).await? {
+    Ok((checks, mutations))
+}
+
+pub(super) fn applied(line: &Line, applied: Applied) -> Line {
+    match applied {
         Applied::Committed { commit_ts, counters } => {
             number(line, commit_ts.0).with("counters", Vec::from_iter(counters.iter().map(i64::to_string)).join(","))
         }
         Applied::CheckFailed { index, current } => entries(line, current).with("failed", index.to_string()),
-    })
+    }
 }
 
-pub(super) async fn outcome(client: &TxnClient, line: &Line) -> Result<Line, Failure> {
-    let token: CommitToken = line.text("token").parse()?;
-    Ok(match client.outcome(&token).await? {
+pub(super) fn outcome(line: &Line, outcome: Outcome) -> Line {
+    match outcome {
         Outcome::Committed(commit_ts) => number(line, commit_ts.0).with("outcome", "committed"),
         Outcome::RolledBack => Line::new(line.id, "ok").with("outcome", "rolled_back"),
         Outcome::TooOld => Line::new(line.id, "ok").with("outcome", "too_old"),
-    })
+    }
 }
 
 pub(super) async fn put(txn: &mut Transaction, line: &Line) -> Result<(), Failure> {
@@ -194,7 +196,7 @@ fn mutation(text: &str) -> Result<Mutation> {
     })
 }
 
-fn run_options(line: &Line) -> Result<RunOptions> {
+pub(super) fn run_options(line: &Line) -> Result<RunOptions> {
     let mut options = RunOptions::default();
     for (name, value) in named(line) {
         match name {

@@ -16,6 +16,7 @@ import (
 	"time"
 
 	"ferrite"
+	"ferrite/tuple"
 )
 
 // handles has the clients, transactions and others by name, and the cancel function of each call by its ID.
@@ -103,6 +104,8 @@ func (f fields) handle(name string) any {
 
 func (f fields) keys() ferrite.Range {
 	switch {
+	case f.flag("tuple"):
+		return tuple.Range(must(tuple.Unpack(f.bytes("prefix")))...)
 	case f["prefix"] != "":
 		return ferrite.Prefix(f.bytes("prefix"))
 	case f["match"] == "key":

@@ -83,8 +83,14 @@ func onClient(ctx context.Context, db client, verb string, f fields) (string, er
 		return lock(ctx, db, f)
 	case "watch":
 		return watch(ctx, db, f)
+	case "put":
+		return "", db.Put(ctx, f.bytes("key"), f.bytes("value"), f.expiry()...)
+	case "put_keeping_ttl":
+		return "", db.Put(ctx, f.bytes("key"), f.bytes("value"), ferrite.KeepTTL())
+	case "delete":
+		return "", db.Delete(ctx, f.bytes("key"))
 	default:
-		return "", errors.ErrUnsupported
+		return read(ctx, db, verb, f)
 	}
 	return "", nil
 }
@@ -92,7 +98,7 @@ func onClient(ctx context.Context, db client, verb string, f fields) (string, er
 func onTxn(ctx context.Context, txn *ferrite.Txn, verb string, f fields) (string, error) {
 	switch key, value := f.bytes("key"), f.bytes("value"); verb {
 	case "put":
-		txn.Put(key, value, expiry(int64(f.number("ttl_ms")), int64(f.number("expires_at")), f.flag("exact"))...)
+		txn.Put(key, value, f.expiry()...)
 	case "put_keeping_ttl":
 		txn.Put(key, value, ferrite.KeepTTL())
 	case "batch_put":
@@ -283,6 +289,10 @@ func mutation(text string) ferrite.Mutation {
 	default:
 		return ferrite.Delete(key)
 	}
+}
+
+func (f fields) expiry() []ferrite.Expiry {
+	return expiry(int64(f.number("ttl_ms")), int64(f.number("expires_at")), f.flag("exact"))
 }
 
 func expiry(ttlMs, expiresAt int64, isInMs bool) []ferrite.Expiry {
