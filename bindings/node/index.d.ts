@@ -1,5 +1,10 @@
 /** A client for Ferrite and TiKV. All calls return promises and can be cancelled with an AbortSignal. */
 
+import type { Key, WriteOptions } from './lib/database.js'
+
+export * from './lib/database.js'
+export type { Held, Reader }
+
 /** Keys and values are bytes; a string is encoded as UTF-8. */
 export type Bytes = Uint8Array | string
 export type Pair = [key: Buffer, value: Buffer]
@@ -22,6 +27,13 @@ export class FerriteError extends Error {
   readonly key?: Buffer
   /** The argument for `outcome` if a commit, `run` or `apply` ended as `undetermined`. It contains a key. */
   readonly token?: string
+  /** A code for the cause, such as `conflict`, `no_space` or `overflow`. Unlike the message, it is stable. */
+  readonly reason?: string
+}
+
+/** The transaction lost a race against another, and has not committed. Run it again. */
+export class ConflictError extends FerriteError {
+  readonly reason: 'conflict'
 }
 
 /** A check of `applyOrThrow` failed, and no mutation is ever applied. Its kind is `check_failed`. */
@@ -207,15 +219,15 @@ export interface Entry {
 export class Check {
   private constructor()
   private readonly check: unknown
-  static exists(key: Bytes): Check
-  static absent(key: Bytes): Check
-  static value(key: Bytes, value: Bytes): Check
+  static exists(key: Key): Check
+  static absent(key: Key): Check
+  static value(key: Key, value: Bytes): Check
   /** The key exists, and has not been written since the entry with this commit timestamp. */
-  static commitTs(key: Bytes, commitTs: bigint): Check
+  static commitTs(key: Key, commitTs: bigint): Check
   /** The key is a counter of at least `bound`. An absent key counts as 0. */
-  static atLeast(key: Bytes, bound: number | bigint): Check
+  static atLeast(key: Key, bound: number | bigint): Check
   /** The key is a counter of at most `bound`. An absent key counts as 0. */
-  static atMost(key: Bytes, bound: number | bigint): Check
+  static atMost(key: Key, bound: number | bigint): Check
 }
 
 /**
@@ -225,14 +237,14 @@ export class Check {
 export class Mutation {
   private constructor()
   private readonly mutation: unknown
-  static put(key: Bytes, value: Bytes, expiry?: Expiry): Mutation
-  static delete(key: Bytes): Mutation
+  static put(key: Key, value: Bytes, expiry?: Expiry | Omit<WriteOptions, 'signal'>): Mutation
+  static delete(key: Key): Mutation
   /** Adds `amount`, which may be negative, to a counter. */
-  static add(key: Bytes, amount: number | bigint, expiry?: Expiry): Mutation
+  static add(key: Key, amount: number | bigint, expiry?: Expiry | Omit<WriteOptions, 'signal'>): Mutation
   /** Lowers a counter to `limit` if it is greater. */
-  static min(key: Bytes, limit: number | bigint, expiry?: Expiry): Mutation
+  static min(key: Key, limit: number | bigint, expiry?: Expiry | Omit<WriteOptions, 'signal'>): Mutation
   /** Raises a counter to `limit` if it is less. */
-  static max(key: Bytes, limit: number | bigint, expiry?: Expiry): Mutation
+  static max(key: Key, limit: number | bigint, expiry?: Expiry | Omit<WriteOptions, 'signal'>): Mutation
 }
 
 /** All checks held, and all mutations are committed. */

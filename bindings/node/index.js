@@ -2,10 +2,12 @@
 
 const { Check, Mutation } = require('./lib/batch')
 const { RawClient, TxnClient, Transaction, Snapshot, Watch, LATEST } = require('./lib/clients')
-const { FerriteError, CheckFailedError } = require('./lib/errors')
+const { open } = require('./lib/database')
+const { FerriteError, ConflictError, CheckFailedError } = require('./lib/errors')
 const { Lease } = require('./lib/lease')
 const tuple = require('./lib/tuple')
 
 module.exports = {
-  RawClient, TxnClient, Transaction, Snapshot, Watch, Lease, Check, Mutation, FerriteError, CheckFailedError, LATEST, tuple,
+  open, Check, Mutation, Lease, tuple, FerriteError, ConflictError, CheckFailedError,
+  RawClient, TxnClient, Transaction, Snapshot, Watch, LATEST,
 }

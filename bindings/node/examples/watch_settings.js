@@ -3,18 +3,18 @@
 
 /** @type {(endpoints?: string) => Promise<void>} */
 async function main(endpoints = '127.0.0.1:2379') {
-  const { TxnClient, Mutation } = await import('ferrite-client')
-  const txns = await TxnClient.connect(endpoints, { deadline: 20_000 })
-  const watch = await txns.watch({ prefix: 'settings/', snapshot: true })
+  const { open, Mutation } = await import('ferrite-client')
+  const db = await open(endpoints, { text: true, deadline: 20_000 })
+  const watch = await db.watch({ prefix: 'settings/', snapshot: true })
 
-  const { commitTs } = await txns.applyOrThrow([], [Mutation.put('settings/color', 'blue'), Mutation.delete('settings/size')])
+  const { commitTs } = await db.applyOrThrow([], [Mutation.put('settings/color', 'blue'), Mutation.delete('settings/size')])
 
   for await (const batch of watch) {
     for (const { kind, key, value } of batch.changes) console.log(kind === 'put' ? `${key} = ${value}` : `${key} was deleted`)
     // A service would store the checkpoint, and resume with `after: checkpoint`.
     if (batch.checkpoint >= commitTs) break
   }
-  txns.close()
+  db.close()
 }
 
 main(process.argv[2])

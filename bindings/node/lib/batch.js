@@ -2,6 +2,7 @@
 // The checks and mutations of `apply`. Each validates its arguments when it is created.
 
 const { Arguments, int64, several } = require('./wire')
+const { encodeKey } = require('./codec')
 const { known, expiryOf, EXPIRY } = require('./options')
 
 const checkKinds = { exists: 0, absent: 1, value: 2, commitTs: 3, atLeast: 4, atMost: 5 }
@@ -13,7 +14,7 @@ const encoded = Symbol('encoded')
 class Check {
   constructor(kind, key, value, commitTs, rest) {
     if (rest.length > 0) throw new TypeError('too many arguments: a check has one key and no options')
-    this[encoded] = new Arguments().byte(kind).bytes(key).bytes(value).u64(commitTs)
+    this[encoded] = new Arguments().byte(kind).bytes(encodeKey(key)).bytes(value).u64(commitTs)
   }
 
   static exists(key, ...rest) {
@@ -46,7 +47,7 @@ class Mutation {
   constructor(kind, key, value, operand, rest) {
     const options = known(rest, EXPIRY)
     if (options.signal !== undefined) throw new TypeError('a mutation has no option `signal`: pass it to apply')
-    this[encoded] = new Arguments().byte(kind).bytes(key).bytes(value).i64(operand).expiry(expiryOf(options))
+    this[encoded] = new Arguments().byte(kind).bytes(encodeKey(key)).bytes(value).i64(operand).expiry(expiryOf(options))
   }
 
   static put(key, value, ...rest) {

@@ -8,8 +8,9 @@ const { commit, GetPromise, EntryPromise } = require('./commit')
 const { CheckFailedError } = require('./errors')
 const { Lease } = require('./lease')
 const { optionsOf, known, signalOf, expiryOf, text, EXPIRY } = require('./options')
-const { ReadPromise } = require('./reads')
-const { Scan } = require('./scan')
+const { ReadPromise, RacedScan } = require('./reads')
+const { run, transactionArguments } = require('./run')
+const { batchesOf } = require('./views')
 const { write } = require('./writes')
 
 /** For `snapshot`: reads the latest version of each key, which is not consistent across keys. */
@@ -38,31 +39,13 @@ const metrics = async (client, rest) => (await quick(client.handle, op.metrics, 
 /** Reads one entry from a snapshot or a transaction. */
 const getEntry = (reader, k, rest) => start(reader.handle, op.getEntry, key(k), signalOf(rest), EntryPromise)
 
-/** Returns the arguments of `begin` or `run`. */
-function transactionArguments(options) {
-  const given = { ...options }
-  if (options.lockWait === 0) given.lockWait = 'no'
-  if (options.lockAfter === Infinity) given.lockAfter = 'never'
-  return new Arguments().bytes(text(given))
-}
-
-/**
- * Runs one attempt of `run`. Returns `{ result }` if it has committed, or `{ next }` with the handle of the next attempt. The
- * library decides which.
- */
-async function attempt(txn, work, signal) {
-  let result
-  try {
-    signal?.throwIfAborted()
-    result = await work(txn)
-  } catch (error) {
-    // This fails only if the signal was aborted or the function has closed the transaction.
-    const next = await start(txn.handle, op.abortAttempt, none, signal).catch(() => signal?.throwIfAborted())
-    if (next === undefined) throw error
-    return { next }
+function watchArguments({ start: from, end, prefix, key: only, ...options }) {
+  if (options.match !== undefined) throw new TypeError('unknown option `match`: use key, prefix, or start and end')
+  if ([from ?? end, prefix, only].filter((given) => given !== undefined).length > 1) {
+    throw new TypeError('expected only one of a range, a prefix and a key')
   }
-  const reply = await commit(txn.handle, op.commitAttempt, signal, true)
-  return reply?.handle === undefined ? { result } : { next: reply }
+  const match = only !== undefined ? 'key' : prefix !== undefined ? 'prefix' : 'range'
+  return new Arguments().range(only ?? prefix ?? from, end).bytes(text({ ...options, match }))
 }
 
 /** Ends the watches of a client, unless it is already closed. */
@@ -84,14 +67,8 @@ class Watch extends Held {
   }
 
   static async open(client, rest) {
-    const { start: from, end, prefix, key: only, ...options } = optionsOf(rest)
-    if (options.match !== undefined) throw new TypeError('unknown option `match`: use key, prefix, or start and end')
-    if ([from ?? end, prefix, only].filter((given) => given !== undefined).length > 1) {
-      throw new TypeError('expected only one of a range, a prefix and a key')
-    }
-    const match = only !== undefined ? 'key' : prefix !== undefined ? 'prefix' : 'range'
-    const args = new Arguments().range(only ?? prefix ?? from, end).bytes(text({ ...options, match }))
-    return new Watch(await start(client.handle, op.watch, args, options.signal), options.signal)
+    const options = optionsOf(rest)
+    return new Watch(await start(client.handle, op.watch, watchArguments(options), options.signal), options.signal)
   }
 
   get checkpoint() {
@@ -123,14 +100,8 @@ class Watch extends Held {
     return batch
   }
 
-  async *[Symbol.asyncIterator]() {
-    try {
-      for (;;) yield await this.next()
-    } catch (error) {
-      if (error?.kind !== 'closed') throw error
-    } finally {
-      this.close()
-    }
+  [Symbol.asyncIterator]() {
+    return batchesOf(this)
   }
 }
 
@@ -145,7 +116,7 @@ class Reader extends Held {
   }
 
   scan(...rest) {
-    return new Scan(this, op.scan, rest)
+    return new RacedScan(this, op.scan, rest)
   }
 }
 
@@ -221,7 +192,7 @@ class Snapshot extends Reader {
   }
 
   scanEntries(...rest) {
-    return new Scan(this, op.scanEntries, rest)
+    return new RacedScan(this, op.scanEntries, rest)
   }
 }
 
@@ -332,14 +303,10 @@ class TxnClient extends Held {
   }
 
   async run(work, ...rest) {
-    const options = optionsOf(rest)
-    let step = { next: await quick(this.handle, op.run, transactionArguments(options), options.signal) }
-    while (step.next !== undefined) {
-      // A later attempt may already hold locks, so it must be closed even if the signal was aborted meanwhile.
-      const txn = new Transaction(step.next)
-      step = await attempt(txn, work, options.signal).finally(() => txn.close())
-    }
-    return step.result
+    return run(this, work, optionsOf(rest), {
+      create: (reply) => new Transaction(reply),
+      commit: (txn, signal) => commit(txn.handle, op.commitAttempt, signal, true),
+    })
   }
 
   apply(checks, mutations, ...rest) {
@@ -410,4 +377,4 @@ class TxnClient extends Held {
   }
 }
 
-module.exports = { RawClient, TxnClient, Transaction, Snapshot, Watch, LATEST }
+module.exports = { RawClient, TxnClient, Transaction, Snapshot, Watch, LATEST, connect, watchArguments }

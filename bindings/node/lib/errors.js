@@ -2,7 +2,7 @@
 
 /** A call failed. `kind` is the same in every language, and `hint` is advice on how to handle the error. */
 class FerriteError extends Error {
-  constructor(kind, message, hint, retryable, key, token) {
+  constructor(kind, message, hint, retryable, key, token, reason) {
     super(`${message} (hint: ${hint})`)
     this.name = 'FerriteError'
     this.kind = kind
@@ -11,8 +11,12 @@ class FerriteError extends Error {
     this.retryable = retryable
     this.key = key
     this.token = token
+    this.reason = reason
   }
 }
+
+/** The transaction lost a race against another. It keeps the `name` of its base class, which released programs compare. */
+class ConflictError extends FerriteError {}
 
 /** A check of `applyOrThrow` failed. */
 class CheckFailedError extends FerriteError {
@@ -41,9 +45,11 @@ function failure(status, frame, handle) {
   const key = frame.optional()
   const number = frame.u64()
   const token = frame.optional()?.toString()
-  const error = new FerriteError(kinds[status] ?? 'internal', message, hint, retryable, key, token)
+  const reason = frame.optional()?.toString()
+  const Type = reason === 'conflict' ? ConflictError : FerriteError
+  const error = new Type(kinds[status] ?? 'internal', message, hint, retryable, key, token, reason)
   if (number !== 0n) receipts.set(error, { handle, number })
   return error
 }
 
-module.exports = { FerriteError, CheckFailedError, failure, receipts }
+module.exports = { FerriteError, ConflictError, CheckFailedError, failure, receipts }

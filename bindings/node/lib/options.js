@@ -1,6 +1,8 @@
 'use strict'
 // Validates the options of calls. An option that is ignored could silently change a call's meaning, as a misspelled bound would.
 
+const { isDate } = require('node:util').types
+
 const NONE = Object.freeze({})
 const DURATIONS = ['deadline', 'lockWait', 'progressInterval', 'ttl', 'wait']
 /** The forms of an expiry, in the order of their kinds in the encoding. */
@@ -37,6 +39,7 @@ function expiryOf(options) {
   const [name, other] = EXPIRY.filter((name) => (name === 'keepTtl' ? options.keepTtl : (options[name] ?? null) !== null))
   if (name === undefined) return undefined
   if (other !== undefined) throw new TypeError(`expected either \`${name}\` or \`${other}\``)
+  if (name === 'expiresAt' && isDate(options.expiresAt)) return expiryOf({ expiresAtMs: options.expiresAt.getTime() })
   const number = name === 'keepTtl' ? 0 : options[name]
   const isDuration = name.startsWith('ttl') && typeof number === 'number'
   return { kind: EXPIRY.indexOf(name) + 1, number: isDuration ? Math.ceil(number) : number }

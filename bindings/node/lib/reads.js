@@ -1,6 +1,7 @@
 'use strict'
 
 const { observe, combinator, chain } = require('./combinators')
+const { Scan } = require('./scan')
 
 /** Passes an object to the `resolve` function of a race, and returns whether it won. Only then does `resolve` look for `then`. */
 function wins(resolve, value) {
@@ -42,4 +43,31 @@ class ReadPromise extends Promise {
 
 observe(ReadPromise)
 
-module.exports = { ReadPromise }
+/** A scan that delivers an item again if its read has lost a race. */
+class RacedScan extends Scan {
+  /** The last call of `next`, if it had to wait. */
+  #last
+
+  next() {
+    const last = this.#last
+    this.#last = undefined
+    if (last?.isMissed) {
+      const again = (result) => (last.isMissed ? result : super.next())
+      return (this.#last = ReadPromise.resolve(chain(last, again, () => super.next())))
+    }
+    if (this.isReady) return super.next()
+    return (this.#last = ReadPromise.resolve(super.next()))
+  }
+
+  return(value) {
+    this.#last = undefined
+    return super.return(value)
+  }
+
+  throw(error) {
+    this.#last = undefined
+    return super.throw(error)
+  }
+}
+
+module.exports = { ReadPromise, RacedScan }

@@ -2,19 +2,11 @@
 
 const { op, Arguments, bytes } = require('./wire')
 const { quick, now, Held } = require('./calls')
-const { chain } = require('./combinators')
+const { prefixEnd } = require('./codec')
 const { known } = require('./options')
-const { ReadPromise } = require('./reads')
 
 const AsyncIteratorPrototype = Object.getPrototypeOf(Object.getPrototypeOf(async function* () {}.prototype))
-
-/** Returns the first key after those that start with `prefix`, which is empty if there is none. */
-function prefixEnd(prefix) {
-  const last = prefix.findLastIndex((byte) => byte !== 0xff)
-  const end = Buffer.from(prefix.subarray(0, last + 1))
-  if (last >= 0) end[last]++
-  return end
-}
+const SCAN_OPTIONS = ['prefix', 'start', 'end', 'limit', 'reverse', 'keysOnly']
 
 /**
  * The pairs or entries of a range. It behaves like an async generator, except that an error does not end it: a generator would
@@ -25,17 +17,16 @@ class Scan {
   #operation
   #args
   #signal
+  #decode
   #held
   #page = []
   #at = 0
   /** The read in flight, which concurrent calls of `next` share. */
   #reading
-  /** The last call of `next`, if it had to wait. */
-  #last
   #isEnded = false
 
-  constructor(source, operation, rest) {
-    const options = known(rest, ['prefix', 'start', 'end', 'limit', 'reverse', 'keysOnly'])
+  constructor(source, operation, rest, decode = (item) => item) {
+    const options = known(rest, SCAN_OPTIONS)
     const { prefix, start, end, limit = 0, reverse = false, keysOnly = false } = options
     if (prefix !== undefined && (start ?? end) !== undefined) throw new TypeError('expected either a range or a prefix')
     const range = prefix === undefined ? [start, end] : [prefix, prefixEnd(bytes(prefix))]
@@ -43,36 +34,32 @@ class Scan {
     this.#source = source
     this.#operation = operation
     this.#signal = options.signal
+    this.#decode = decode
   }
 
-  next() {
-    const last = this.#last
-    this.#last = undefined
-    if (last?.isMissed) {
-      const again = (result) => (last.isMissed ? result : this.#take())
-      return (this.#last = ReadPromise.resolve(chain(last, again, () => this.#take())))
+  /** Whether the next item needs no request. */
+  get isReady() {
+    return this.#at < this.#page.length
+  }
+
+  async next() {
+    while (!this.isReady && !this.#isEnded) {
+      await (this.#reading ??= this.#read().finally(() => (this.#reading = undefined)))
     }
-    if (this.#at < this.#page.length) return this.#take()
-    return (this.#last = ReadPromise.resolve(this.#take()))
+    if (this.#isEnded) return { value: undefined, done: true }
+    const value = this.#decode(this.#page[this.#at])
+    this.#at++
+    return { value, done: false }
   }
 
   async return(value) {
-    this.#last = undefined
     this.#end()
     return { value: await value, done: true }
   }
 
   async throw(error) {
-    this.#last = undefined
     this.#end()
     throw error
-  }
-
-  async #take() {
-    while (this.#at === this.#page.length && !this.#isEnded) {
-      await (this.#reading ??= this.#read().finally(() => (this.#reading = undefined)))
-    }
-    return this.#isEnded ? { value: undefined, done: true } : { value: this.#page[this.#at++], done: false }
   }
 
   async #read() {
@@ -92,4 +79,4 @@ class Scan {
 
 Object.setPrototypeOf(Scan.prototype, AsyncIteratorPrototype)
 
-module.exports = { Scan }
+module.exports = { Scan, SCAN_OPTIONS }

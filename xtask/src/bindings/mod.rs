@@ -343,6 +343,9 @@ fn tuples(profile: Profile, languages: &[Language], has_go: bool) -> Result<Outc
     let mut others = languages.to_vec();
     others.retain(|language| matches!(language, Language::Java | Language::Node));
     let mut arguments = runners(profile, &others, "tuples");
+    if languages.contains(&Language::Cpp) {
+        arguments.push(format!("--runner=cpp={} tuples", Language::Cpp.command(profile, "open")));
+    }
     let rust = workspace::binary(profile, "ferrite-conformance");
     arguments.push(format!("--runner=rust={} tuples", rust.display()));
     arguments.extend(has_go.then(|| format!("--runner=go={} tuples", go::runner(profile).display())));

@@ -28,7 +28,7 @@ pub fn node() -> Result<PathBuf> {
     Ok(modules)
 }
 
-/// Type-checks the built package and a TypeScript program that uses it.
+/// Type-checks the built package and the TypeScript programs that use it.
 pub fn tsc(modules: &Path, profile: Profile) -> Command {
     let mut command = Command::new("node");
     command.arg(modules.join("typescript/bin/tsc"));
@@ -36,7 +36,7 @@ pub fn tsc(modules: &Path, profile: Profile) -> Command {
         "--noEmit", "--strict", "--target", "es2022", "--module", "nodenext", "--types", "node",
     ]);
     command.arg("--typeRoots").arg(modules.join("@types"));
-    command.arg(languages::out(profile).join("node/tests/types.ts"));
+    command.args(["types.ts", "open-types.ts"].map(|file| languages::out(profile).join("node/tests").join(file)));
     command
 }
 
