@@ -1,8 +1,8 @@
 import io.ferrite.client.Applied;
 import io.ferrite.client.Change;
+import io.ferrite.client.Database;
 import io.ferrite.client.Mutation;
 import io.ferrite.client.Options;
-import io.ferrite.client.TxnClient;
 import io.ferrite.client.Watch;
 import io.ferrite.client.WatchOptions;
 import java.time.Duration;
@@ -15,17 +15,16 @@ import java.util.List;
 public final class WatchSettings {
     public static void main(String[] args) throws Exception {
         String endpoints = args.length > 0 ? args[0] : "127.0.0.1:2379";
-        try (TxnClient txns = TxnClient.connect(endpoints, Options.none().deadline(Duration.ofSeconds(20)));
-                Watch watch = txns.watch(WatchOptions.prefix("settings/".getBytes()).withSnapshot())) {
-            List<Mutation> mutations = List.of(
-                    Mutation.put("settings/color".getBytes(), "blue".getBytes()), Mutation.delete("settings/size".getBytes()));
+        try (Database db = Database.open(endpoints, Options.none().deadline(Duration.ofSeconds(20)));
+                Watch watch = db.watch(WatchOptions.prefix("settings/").withSnapshot())) {
+            List<Mutation> mutations = List.of(Mutation.put("settings/color", "blue"), Mutation.delete("settings/size"));
             // The batch has no check that could fail.
-            long commitTs = ((Applied.Committed) txns.apply(List.of(), mutations)).commitTs();
+            long commitTs = ((Applied.Committed) db.apply(List.of(), mutations)).commitTs();
 
             watch.forEach(batch -> {
                 for (Change change : batch.changes()) {
-                    String what = change.kind() == Change.Kind.PUT ? " = " + new String(change.value()) : " was deleted";
-                    System.out.println(new String(change.key()) + what);
+                    String what = change.kind() == Change.Kind.PUT ? " = " + change.text() : " was deleted";
+                    System.out.println(change.keyText() + what);
                 }
                 // A service would store the checkpoint, and resume with WatchOptions.after.
                 return batch.checkpoint() < commitTs;

@@ -2,8 +2,13 @@ package io.ferrite.client;
 
 import java.util.List;
 
-/** The result of {@link TxnClient#apply}. */
+/** The result of {@link Database#apply}. */
 public sealed interface Applied {
+    /** Returns whether all checks held. */
+    default boolean isCommitted() {
+        return this instanceof Committed;
+    }
+
     /**
      * All checks held, and all mutations are committed.
      *

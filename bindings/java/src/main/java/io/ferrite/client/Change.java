@@ -12,7 +12,8 @@ import java.time.Instant;
  * @param startTs identifies the transaction
  * @param expiresAt when the value expires, or null
  */
-public record Change(Kind kind, byte[] key, byte[] endKey, byte[] value, byte[] oldValue, long commitTs, long startTs, Instant expiresAt) {
+public record Change(Kind kind, byte[] key, byte[] endKey, byte[] value, byte[] oldValue, long commitTs, long startTs, Instant expiresAt)
+        implements KeyValue {
     /** The empty value of an expiry. Another component would break the programs that construct or match this record. */
     static final byte[] EXPIRED = {};
 

@@ -3,7 +3,7 @@ package io.ferrite.client;
 import java.nio.charset.StandardCharsets;
 import java.util.Objects;
 
-/** A condition on one key, for {@link TxnClient#apply}. It sees the state before the mutations. An expired key is absent. */
+/** A condition on one key, for {@link Database#apply}. It sees the state before the mutations. An expired key is absent. */
 public final class Check {
     private static final byte[] EMPTY = {};
 
@@ -34,9 +34,19 @@ public final class Check {
         return new Check(Type.EXISTS, key, EMPTY, 0);
     }
 
+    /** Like {@link #exists(byte[])}, with the types of {@link Database}. */
+    public static Check exists(Object key) {
+        return exists(Codec.key(key));
+    }
+
     /** The key has no value. */
     public static Check absent(byte[] key) {
         return new Check(Type.ABSENT, key, EMPTY, 0);
+    }
+
+    /** Like {@link #absent(byte[])}, with the types of {@link Database}. */
+    public static Check absent(Object key) {
+        return absent(Codec.key(key));
     }
 
     /** The key has this value. */
@@ -44,9 +54,19 @@ public final class Check {
         return new Check(Type.VALUE, key, value, 0);
     }
 
+    /** Like {@link #value(byte[], byte[])}, with the types of {@link Database}. */
+    public static Check value(Object key, Object value) {
+        return value(Codec.key(key), Codec.value(value));
+    }
+
     /** The key exists, and has not been written since the {@link Entry} with this commit timestamp. */
     public static Check commitTs(byte[] key, long commitTs) {
         return new Check(Type.COMMIT_TS, key, EMPTY, commitTs);
+    }
+
+    /** Like {@link #commitTs(byte[], long)}, with the types of {@link Database}. */
+    public static Check commitTs(Object key, long commitTs) {
+        return commitTs(Codec.key(key), commitTs);
     }
 
     /** The key is a counter of at least {@code bound}. An absent key counts as 0. */
@@ -54,9 +74,19 @@ public final class Check {
         return new Check(Type.AT_LEAST, key, Long.toString(bound).getBytes(StandardCharsets.US_ASCII), 0);
     }
 
+    /** Like {@link #atLeast(byte[], long)}, with the types of {@link Database}. */
+    public static Check atLeast(Object key, long bound) {
+        return atLeast(Codec.key(key), bound);
+    }
+
     /** The key is a counter of at most {@code bound}. An absent key counts as 0. */
     public static Check atMost(byte[] key, long bound) {
         return new Check(Type.AT_MOST, key, Long.toString(bound).getBytes(StandardCharsets.US_ASCII), 0);
+    }
+
+    /** Like {@link #atMost(byte[], long)}, with the types of {@link Database}. */
+    public static Check atMost(Object key, long bound) {
+        return atMost(Codec.key(key), bound);
     }
 
     void encode(Args args) {

@@ -93,6 +93,20 @@ public abstract sealed class Cursor<T> extends Held implements Iterator<T> permi
         }
     }
 
+    /** Reads the remaining items, and closes the scan. */
+    public List<T> toList() throws FerriteException {
+        List<T> items = new ArrayList<>();
+        try (this) {
+            forEachRemaining(items::add);
+        } catch (IllegalStateException error) {
+            if (error.getCause() instanceof FerriteException failure) {
+                throw failure;
+            }
+            throw error;
+        }
+        return items;
+    }
+
     private Read<List<T>> read(int itemsMax) {
         Read<List<T>> read = new Read<>();
         synchronized (this) {

@@ -8,4 +8,4 @@ import java.time.Instant;
  * @param commitTs when the value was committed, or 0 for a transaction's own write
  * @param expiresAt when the value expires, or null
  */
-public record Entry(byte[] key, byte[] value, long commitTs, Instant expiresAt) {}
+public record Entry(byte[] key, byte[] value, long commitTs, Instant expiresAt) implements KeyValue {}

@@ -1,7 +1,7 @@
 package io.ferrite.client;
 
 /** A call failed. A failed future has this as its cause. */
-public final class FerriteException extends Exception {
+public sealed class FerriteException extends Exception permits ConflictException {
     private static final long serialVersionUID = 1;
 
     private final Kind kind;
@@ -9,12 +9,14 @@ public final class FerriteException extends Exception {
     private final boolean retryable;
     private final transient byte[] key;
     private final String token;
+    private final String reason;
     /** Identifies a rejected write within its transaction, and is otherwise 0. */
     private final transient long receipt;
     /** The handle of that transaction, until the program has seen this exception. */
     private transient volatile long transaction;
 
-    FerriteException(Kind kind, String message, String hint, boolean retryable, byte[] key, long receipt, String token) {
+    FerriteException(
+            Kind kind, String message, String hint, boolean retryable, byte[] key, long receipt, String token, String reason) {
         super(message + " (hint: " + hint + ")");
         this.kind = kind;
         this.hint = hint;
@@ -22,6 +24,7 @@ public final class FerriteException extends Exception {
         this.key = key;
         this.receipt = receipt;
         this.token = token;
+        this.reason = reason;
     }
 
     /** Names the handle whose call failed. */
@@ -41,6 +44,11 @@ public final class FerriteException extends Exception {
     public Kind kind() {
         acknowledge();
         return kind;
+    }
+
+    /** A code for the cause, such as {@code conflict} or {@code no_space}, or null. Unlike the message, it is stable. */
+    public String reason() {
+        return reason;
     }
 
     /** Advice on how to handle the error. */

@@ -43,7 +43,11 @@ final class Frame {
             byte[] key = optional();
             long receipt = bytes.getLong();
             String token = bytes.get() == 0 ? null : text();
-            throw new FerriteException(Kind.of(status), message, hint, retryable, key, receipt, token);
+            String reason = bytes.get() == 0 ? null : text();
+            if (ConflictException.REASON.equals(reason)) {
+                throw new ConflictException(Kind.of(status), message, hint, retryable, key, receipt);
+            }
+            throw new FerriteException(Kind.of(status), message, hint, retryable, key, receipt, token, reason);
         }
         int kind = bytes.get();
         switch (kind) {

@@ -81,7 +81,7 @@ public final class Lease implements AutoCloseable {
             return;
         }
         String hint = "another holder may have run at the same time: check the work that was not guarded";
-        throw new FerriteException(Kind.LEASE_LOST, "the lease was lost", hint, false, acquired.key(), 0, null);
+        throw new FerriteException(Kind.LEASE_LOST, "the lease was lost", hint, false, acquired.key(), 0, null, null);
     }
 
     /** Returns the arguments of {@link Transaction#guard}. */

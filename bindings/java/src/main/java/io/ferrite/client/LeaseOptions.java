@@ -28,6 +28,11 @@ public final class LeaseOptions {
         return this;
     }
 
+    /** Like {@link #value(byte[])}, also for a String. */
+    public LeaseOptions value(Object value) {
+        return value(Codec.value(value));
+    }
+
     Args args(byte[] key) {
         return Args.begin().bytes(key).bytes(value).text(options.text());
     }

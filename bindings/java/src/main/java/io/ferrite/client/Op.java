@@ -54,6 +54,9 @@ final class Op {
     static final int IS_HELD = 51;
     static final int LOST = 52;
     static final int RELEASE = 53;
+    static final int OPEN = 54;
+    static final int FAIL_WRITE = 55;
+    static final int FAIL_IN_FLIGHT = 56;
 
     private Op() {}
 }

@@ -1,4 +1,4 @@
 package io.ferrite.client;
 
 /** A key and its value. */
-public record Pair(byte[] key, byte[] value) {}
+public record Pair(byte[] key, byte[] value) implements KeyValue {}

@@ -16,9 +16,15 @@ final class Pending {
     private final Map<CompletableFuture<?>, Integer> calls = new HashMap<>();
     /** The calls for which a commit is held back. */
     private final Set<CompletableFuture<?>> awaited = new HashSet<>();
+    private boolean areForbidden;
 
     Pending(long handle) {
         this.handle = handle;
+    }
+
+    /** Selects the rule of {@link Txn}: a commit is never held back, and fails if a call has not completed. */
+    synchronized void forbidAtCommit() {
+        areForbidden = true;
     }
 
     synchronized void add(CompletableFuture<?> call, int operation) {
@@ -43,6 +49,12 @@ final class Pending {
      * @param blocks whether this thread waits for the commit
      */
     synchronized void beforeCommit(boolean hasReturned, boolean blocks) {
+        if (areForbidden) {
+            if (!calls.keySet().stream().allMatch(CompletableFuture::isDone)) {
+                Calls.now(handle, Op.FAIL_IN_FLIGHT, Args.begin());
+            }
+            return;
+        }
         boolean isInStage = Calls.isCompletionThread();
         boolean isUnfinished = false;
         for (Map.Entry<CompletableFuture<?>, Integer> entry : calls.entrySet()) {

@@ -14,7 +14,7 @@ public final class TxnClient extends Held {
     /** For {@link #snapshot}: reads the latest version of each key, which is not consistent across keys. */
     public static final long LATEST = -1;
 
-    private TxnClient(long handle) {
+    TxnClient(long handle) {
         super(handle);
     }
 

@@ -27,6 +27,22 @@ public final class WatchOptions {
         return new WatchOptions("key", key, null);
     }
 
+    /** Like {@link #range(byte[], byte[])}, with the keys of a {@link View}. */
+    public static WatchOptions range(Object start, Object end) {
+        return range(Codec.bound(start), Codec.bound(end));
+    }
+
+    /** Like {@link #prefix(byte[])}, with a key of a {@link View}. A tuple selects the longer tuples that begin with it. */
+    public static WatchOptions prefix(Object prefix) {
+        ScanOptions keys = ScanOptions.prefix(prefix);
+        return range(keys.start(), keys.end());
+    }
+
+    /** Like {@link #key(byte[])}, with a key of a {@link View}. */
+    public static WatchOptions key(Object key) {
+        return key(Codec.key(key));
+    }
+
     /** Delivers the changes after a checkpoint. */
     public WatchOptions after(long checkpoint) {
         return with("after", Long.toUnsignedString(checkpoint));

@@ -19,6 +19,7 @@ import java.util.concurrent.ConcurrentHashMap;
 import java.util.concurrent.ExecutorService;
 import java.util.concurrent.Executors;
 import java.util.concurrent.atomic.AtomicInteger;
+import java.util.function.Function;
 import java.util.stream.Collectors;
 import java.util.stream.Stream;
 
@@ -26,9 +27,9 @@ import java.util.stream.Stream;
 public final class Conformance {
     private static final HexFormat HEX = HexFormat.of();
     private static final Map<String, Held> HANDLES = new ConcurrentHashMap<>();
-    private static final Map<String, Lease> LEASES = new ConcurrentHashMap<>();
+    static final Map<String, Lease> LEASES = new ConcurrentHashMap<>();
     private static final Map<String, CompletableFuture<?>> CALLS = new ConcurrentHashMap<>();
-    private static final ExecutorService BLOCKING = Executors.newCachedThreadPool(work -> {
+    static final ExecutorService BLOCKING = Executors.newCachedThreadPool(work -> {
         Thread thread = new Thread(work);
         thread.setDaemon(true);
         return thread;
@@ -36,7 +37,15 @@ public final class Conformance {
 
     private Conformance() {}
 
+    interface Operator {
+        CompletableFuture<?> operate(String operation, Map<String, String> line) throws Exception;
+    }
+
     public static void main(String[] args) throws Exception {
+        listen(Conformance::operate);
+    }
+
+    static void listen(Operator operator) throws Exception {
         BufferedReader lines = new BufferedReader(new InputStreamReader(System.in, StandardCharsets.UTF_8));
         for (String text = lines.readLine(); text != null; text = lines.readLine()) {
             String[] words = text.split(" ");
@@ -50,7 +59,7 @@ public final class Conformance {
                 say(words[0] + " ok");
                 continue;
             }
-            serve(words[0], words[1], line);
+            serve(operator, words[0], words[1], line);
         }
     }
 
@@ -61,10 +70,10 @@ public final class Conformance {
         }
     }
 
-    private static void serve(String id, String operation, Map<String, String> line) {
+    private static void serve(Operator operator, String id, String operation, Map<String, String> line) {
         CompletableFuture<?> call;
         try {
-            call = operate(operation, line);
+            call = operator.operate(operation, line);
         } catch (Throwable error) {
             call = CompletableFuture.failedFuture(error);
         }
@@ -85,12 +94,13 @@ public final class Conformance {
         }
         if (cause instanceof FerriteException failure) {
             return "class=" + failure.kind().name().toLowerCase() + " retryable=" + failure.isRetryable() + " hint=" + hex(failure.hint())
-                    + " message=" + hex(failure.getMessage()) + (failure.token() == null ? "" : " token=" + failure.token());
+                    + " message=" + hex(failure.getMessage()) + (failure.token() == null ? "" : " token=" + failure.token())
+                    + (failure.reason() == null ? "" : " reason=" + failure.reason());
         }
         return "class=case retryable=false message=" + hex(cause.toString());
     }
 
-    private static String hex(String text) {
+    static String hex(String text) {
         return HEX.formatHex(bytesOf(text));
     }
 
@@ -147,11 +157,11 @@ public final class Conformance {
         return Long.toString((millis(expiresAt) + 999) / 1000);
     }
 
-    private static long millis(Instant expiresAt) {
+    static long millis(Instant expiresAt) {
         return expiresAt == null ? 0 : expiresAt.toEpochMilli();
     }
 
-    private static String entryText(Entry entry) {
+    static String entryText(Entry entry) {
         return entriesText(entry == null ? List.of() : List.of(entry));
     }
 
@@ -164,7 +174,7 @@ public final class Conformance {
                 seconds(entry.expiresAt()));
     }
 
-    private static Check check(String text) {
+    static Check check(String text) {
         String[] parts = text.split(":", -1);
         byte[] key = bytes(parts[1]);
         return switch (parts[0]) {
@@ -178,7 +188,7 @@ public final class Conformance {
         };
     }
 
-    private static Mutation mutation(String text) {
+    static Mutation mutation(String text) {
         String[] parts = text.split(":", -1);
         byte[] key = bytes(parts[1]);
         Mutation mutation = switch (parts[0]) {
@@ -233,28 +243,33 @@ public final class Conformance {
         }
     }
 
-    private static CompletableFuture<Long> watch(Held on, Map<String, String> line, byte[] start, byte[] end) {
+    static WatchOptions watchOptions(Map<String, String> line, Object start, Object end) {
         WatchOptions options = switch (line.get("match")) {
             case "key" -> WatchOptions.key(start);
-            case "prefix" -> WatchOptions.prefix(start);
+            case "prefix" -> start instanceof byte[] prefix ? WatchOptions.prefix(prefix) : WatchOptions.prefix(start);
             default -> WatchOptions.range(start, end);
         };
         list(line.get("options")).map(option -> option.split("=", 2))
                 .forEach(option -> options.with(option[0], option.length == 2 ? option[1] : "true"));
+        return options;
+    }
+
+    private static CompletableFuture<Long> watch(Held on, Map<String, String> line, byte[] start, byte[] end) {
+        WatchOptions options = watchOptions(line, start, end);
         return (on instanceof RawClient raw ? raw.watchAsync(options) : ((TxnClient) on).watchAsync(options)).thenApply(watch -> {
             HANDLES.put(line.get("as"), watch);
             return watch.checkpoint();
         });
     }
 
-    private static CompletableFuture<Long> lock(TxnClient txns, byte[] key, Map<String, String> line) {
+    static CompletableFuture<Long> lock(Map<String, String> line, Function<LeaseOptions, CompletableFuture<Lease>> acquire) {
         Map<String, Duration> times = list(line.get("options")).map(option -> option.split("=|ms"))
                 .collect(Collectors.toMap(option -> option[0], option -> Duration.ofMillis(Long.parseLong(option[1]))));
         LeaseOptions options = LeaseOptions.ttl(times.get("ttl")).value(bytes(line.getOrDefault("value", "")));
         if (times.containsKey("wait")) {
             options.waitAtMost(times.get("wait"));
         }
-        CompletableFuture<Lease> call = txns.lockAsync(key, options);
+        CompletableFuture<Lease> call = acquire.apply(options);
         CompletableFuture<Long> token = call.thenApply(lease -> {
             LEASES.put(line.get("as"), lease);
             return lease.token();
@@ -263,17 +278,17 @@ public final class Conformance {
         return token;
     }
 
-    private static Options options(String text) {
+    static Options options(String text) {
         Options options = Options.none();
         list(text).map(option -> option.split("=", 2)).forEach(option -> options.with(option[0], option.length == 2 ? option[1] : "true"));
         return options;
     }
 
-    private static Stream<String> list(String text) {
+    static Stream<String> list(String text) {
         return text == null || text.isEmpty() ? Stream.of() : Stream.of(text.split(","));
     }
 
-    private static byte[] bytes(String text) {
+    static byte[] bytes(String text) {
         return text == null ? null : HEX.parseHex(text);
     }
 
@@ -358,7 +373,7 @@ public final class Conformance {
                     Stream<Check> guards = list(line.get("lease")).map(name -> LEASES.get(name).guard());
                     return txns.applyAsync(Stream.concat(list(line.get("checks")).map(Conformance::check), guards).toList(),
                             list(line.get("mutations")).map(Conformance::mutation).toList());
-                case "txns.lock": return lock(txns, key, line);
+                case "txns.lock": return lock(line, options -> txns.lockAsync(key, options));
                 case "txns.holder": return txns.holderAsync(key);
                 case "txns.outcome": return txns.outcomeAsync(line.getOrDefault("token", ""));
                 case "txns.metrics": return CompletableFuture.completedFuture(bytesOf(txns.metrics()));
@@ -405,7 +420,7 @@ public final class Conformance {
         throw new IllegalArgumentException("the runner does not know " + operation + " on " + on);
     }
 
-    private static <T extends Held> java.util.function.Function<T, Void> keep(Map<String, String> line) {
+    private static <T extends Held> Function<T, Void> keep(Map<String, String> line) {
         return held -> {
             HANDLES.put(line.get("as"), held);
             return null;
