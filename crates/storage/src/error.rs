@@ -112,6 +112,7 @@ pub fn of_transaction(error: transaction::Error) -> WireError {
     match error {
         E::Txn(txn::Error::Region { proposed, source }) => of_region_of_transaction(source, proposed),
         E::Txn(txn::Error::Engine(engine::Error::Corrupt { .. })) => corrupt_replica(),
+        E::Txn(txn::Error::BrokenHistory { .. }) | E::BrokenIncrement { .. } => WireError::text(ErrorCode::BrokenHistory, error),
         E::Txn(error) => WireError::Key(Box::new(key_error(error))),
         E::LimitExceeded(LimitExceeded::Answers) => response_budget_exhausted(),
         // Clients match the first word.
@@ -119,7 +120,6 @@ pub fn of_transaction(error: transaction::Error) -> WireError {
         E::ApiVersion { .. } => WireError::text(ErrorCode::ApiVersionMismatch, error),
         E::NoTransactions => WireError::text(ErrorCode::NoTransactions, error),
         E::KeyMode => WireError::text(ErrorCode::MissingKeyspace, error),
-        E::BrokenHistory { .. } | E::BrokenIncrement { .. } => WireError::text(ErrorCode::BrokenHistory, error),
         E::Level(_) => WireError::text(ErrorCode::LevelTooLow, error),
         E::Flashback(_) | E::Panicked(_) | E::LimitExceeded(_) | E::InvertedRange => WireError::Text(error.to_string()),
     }
@@ -325,7 +325,7 @@ mod tests {
         assert_code(E::ApiVersion { store, request }, ErrorCode::ApiVersionMismatch);
         assert_code(E::NoTransactions, ErrorCode::NoTransactions);
         assert_code(E::KeyMode, ErrorCode::MissingKeyspace);
-        assert_code(E::BrokenHistory { ts, cause, at }, ErrorCode::BrokenHistory);
+        assert_code(E::Txn(txn::Error::BrokenHistory { ts, cause, at }), ErrorCode::BrokenHistory);
         assert_code(E::BrokenIncrement { base_ts: ts, cause, at }, ErrorCode::BrokenHistory);
         assert_code(raw::Error::ApiVersion { store, request }, ErrorCode::ApiVersionMismatch);
         assert_code(raw::Error::Engine(disk_full()), ErrorCode::StoreFailure);

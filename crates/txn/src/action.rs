@@ -13,6 +13,7 @@ mod resolve;
 mod rollback;
 mod shared;
 mod status;
+mod validate;
 
 #[cfg(test)]
 mod tests;
@@ -23,7 +24,7 @@ use std::collections::BTreeMap;
 use base::{Ts, WallTime};
 use bytes::Bytes;
 use engine::Cf;
-use engine::kv::{Modify, RegionSnapshot};
+use engine::kv::{Modify, SnapshotRef};
 
 use crate::SHORT_VALUE_MAX;
 use crate::command::{Command, Output, ResolveLock};
@@ -38,7 +39,7 @@ use crate::write::{Write, WriteKind};
 #[derive(Clone, Copy)]
 pub struct Input<'a> {
     /// A snapshot of the command's region.
-    pub snapshot: &'a dyn RegionSnapshot,
+    pub snapshot: &'a SnapshotRef,
     pub concurrency: &'a ConcurrencyManager,
     /// The in-memory pessimistic locks that the command may meet. They count as if they were in the lock column family.
     pub memory: &'a BTreeMap<Key, Lock>,
@@ -46,6 +47,10 @@ pub struct Input<'a> {
     pub in_memory_pessimistic: bool,
     /// For a rollback or status check: the store has seen a prewrite of the transaction that any newer record rejects.
     pub is_known_optimistic: bool,
+    /// False if the store has no break in history that could concern the command.
+    pub checks_breaks: bool,
+    /// For a one-step commit: its timestamp, at which reads of the snapshot are final.
+    pub commit_ts: Option<Ts>,
     /// Counts what the action reads, even if it fails.
     pub stats: &'a Cell<ReadStats>,
 }
@@ -125,7 +130,7 @@ struct Action<'a> {
 impl<'a> Action<'a> {
     fn new(input: &'a Input<'a>) -> Action<'a> {
         let reader = Reader {
-            snapshot: input.snapshot,
+            snapshot: &**input.snapshot,
             memory: input.memory,
             stats: input.stats,
         };
@@ -172,7 +177,11 @@ impl<'a> Action<'a> {
                 stops_pushes,
             } => self.heart_beat(primary, *start_ts, *advise_ttl_ms, *min_commit_ts, *stops_pushes),
             Command::CheckTxnStatus(check) => self.check_txn_status(check),
-            Command::CheckSecondaryLocks { keys, start_ts } => self.check_secondary_locks(keys, *start_ts),
+            Command::CheckSecondaryLocks {
+                keys,
+                start_ts,
+                conflicts_after,
+            } => self.check_secondary_locks(keys, *start_ts, *conflicts_after),
             Command::ResolveLock(ResolveLock::Lite {
                 start_ts,
                 commit_ts,

@@ -25,8 +25,6 @@ pub struct Apply {
     keys: Vec<Key>,
     /// The commit timestamp of the first batch. The others have the following ones. Zero until PD has issued them.
     pub(crate) first_commit_ts: Ts,
-    /// Whether the store has a break in history that is newer than one of the batches.
-    pub(crate) checks_breaks: bool,
 }
 
 #[derive(Clone, Debug, PartialEq)]
@@ -107,7 +105,6 @@ impl Apply {
                 keys: batch.keys().cloned().collect(),
                 batches: vec![Arc::new(batch)],
                 first_commit_ts: Ts::default(),
-                checks_breaks: false,
             });
         };
         Err(crate::Error::Invalid { reason })

@@ -10,6 +10,7 @@ use crate::apply::{Apply, Verdict};
 use crate::gc::SafePoints;
 use crate::key::Key;
 use crate::lock::Locked;
+use crate::read_set::ReadSet;
 
 /// A command on one region.
 #[derive(Clone, Debug, PartialEq)]
@@ -54,6 +55,8 @@ pub enum Command {
     CheckSecondaryLocks {
         keys: Vec<Key>,
         start_ts: Ts,
+        /// See [`CheckTxnStatus::conflicts_after`].
+        conflicts_after: Ts,
     },
     ResolveLock(ResolveLock),
     /// Deletes the records of `keys` that no read at or above `safe_point` needs, as far as they fit one write.
@@ -101,6 +104,14 @@ impl Command {
         let mutations = mutations.iter().map(|mutation| &mutation.key);
         let (locks, found) = (locks.iter().map(|lock| &lock.key), found.iter().map(|(key, _)| key));
         mutations.chain(locks).chain(found).chain(keys)
+    }
+
+    /// Returns the reads of a one-step commit, which are not among [`Command::keys`].
+    pub(crate) fn reads(&self) -> Option<&ReadSet> {
+        match self {
+            Command::Prewrite(prewrite) => prewrite.reads.as_deref(),
+            _ => None,
+        }
     }
 
     /// Whether the command can store new values or take locks for them. Only such commands are rejected on an almost full disk:
@@ -175,7 +186,7 @@ impl Command {
                     .mutations
                     .iter()
                     .map(|mutation| mutation.op.value().map_or(0, Bytes::len));
-                secondaries.chain(values).sum()
+                secondaries.chain(values).chain(self.reads().map(ReadSet::bytes)).sum()
             }
             Command::Apply(apply) => apply.value_bytes(),
             _ => 0,
@@ -233,6 +244,11 @@ pub struct Prewrite {
     /// Marks writes that a change feed may omit, such as those of TiCDC itself, or is zero. It is stored in the locks and commit
     /// records, so it must be zero below cluster level 4.
     pub txn_source: u64,
+    /// Set for a one-step commit, which is a 1PC at a timestamp at which these reads still hold.
+    pub reads: Option<Box<ReadSet>>,
+    /// Unless this is zero, the transaction never commits a key after another one has committed that key above this timestamp. It
+    /// is stored in the locks, so it must be zero below cluster level 6.
+    pub conflicts_after: Ts,
 }
 
 impl Prewrite {
@@ -380,6 +396,8 @@ pub struct CheckTxnStatus {
     /// The caller met a pessimistic lock. An expired pessimistic primary lock is then released without a rollback record.
     pub resolving_pessimistic_lock: bool,
     pub verify_is_primary: bool,
+    /// The transaction's [`Prewrite::conflicts_after`], or zero. It limits the search for its record.
+    pub conflicts_after: Ts,
 }
 
 /// Commits or rolls back the locks of transactions whose outcome is known.
@@ -435,6 +453,15 @@ pub struct Prewritten {
     pub one_phase_commit_ts: Ts,
     /// The last timestamp at which the transaction may commit, and the key that then expires; see [`Mutation::read_ts`].
     pub commit_ts_limit: Option<(Ts, Key)>,
+}
+
+impl Prewritten {
+    pub(crate) fn blocked_by(locked: Vec<Locked>) -> Prewritten {
+        Prewritten {
+            locked,
+            ..Prewritten::default()
+        }
+    }
 }
 
 /// The result of locking one key.

@@ -19,7 +19,7 @@ use crate::deadlock::Detector;
 use crate::error::{Error, Result};
 use crate::key::Key;
 use crate::mvcc::{self, ReadOptions};
-use crate::scheduler::{CommitTimestampRequest, CommitTimestamps, Config, Detect, Effects, Event, Scheduler, TaskId, WriteTask};
+use crate::scheduler::{CommitTimestampRequest, Config, Detect, Effects, Event, Scheduler, TaskId, WriteTask};
 
 /// The timeout of each command.
 pub const DEADLINE: Duration = Duration::from_secs(20);
@@ -195,13 +195,10 @@ impl Driver {
         }
     }
 
-    /// Gives the oldest waiting group of atomic batches the timestamps from `first` on, and returns their number.
+    /// Gives the oldest waiting group or one-step commit the timestamps from `first` on, and returns their number.
     pub fn issue(&mut self, first: u64) -> u32 {
         let request = self.commit_timestamps.pop_front().expect("a group waits for timestamps");
-        let issued = Some(CommitTimestamps {
-            first: Ts(first),
-            checks_breaks: false,
-        });
+        let issued = Some(Ts(first));
         let task = request.task;
         self.step(Event::CommitTimestamps { task, issued });
         request.count
@@ -322,6 +319,8 @@ pub fn prewrite(start_ts: u64, users: &[&str]) -> Prewrite {
         is_retry: false,
         generation: 0,
         txn_source: 0,
+        reads: None,
+        conflicts_after: Ts(0),
     }
 }
 

@@ -5,6 +5,7 @@
 use base::Ts;
 use bytes::Bytes;
 use engine::kv;
+use proto::ferrite_raft::Cause;
 
 use crate::command::Assertion;
 use crate::key::Key;
@@ -112,6 +113,13 @@ pub enum Error {
     // Released clients match "begin anew" to classify this error as retryable in a new transaction.
     #[error("timestamp {ts} is older than the GC safe point {safe_point}: begin anew with a newer timestamp")]
     BelowSafePoint { ts: Ts, safe_point: Ts },
+    /// A break in history has changed the keys without leaving versions.
+    // Released clients match "changed their history" or "begin anew", after which they run a transaction again.
+    #[error(
+        "the keys cannot be read at timestamp {ts}, because {cause} at {at} has changed their history: begin anew with a newer \
+         timestamp"
+    )]
+    BrokenHistory { ts: Ts, cause: Cause, at: Ts },
     /// The request contradicts itself.
     #[error("bad request: {reason}")]
     Invalid { reason: &'static str },

@@ -45,5 +45,7 @@ base::injected_bugs! {
         FailedBatchForgotten = "failed-batch-forgotten",
         /// A prewrite ignores the expiry of a value that its transaction has read.
         CommitAfterExpiry = "commit-after-expiry",
+        /// A one-step commit validates its reads in its first snapshot, without a check of the in-memory locks.
+        OneStepMissesWritesInFlight = "one-step-misses-writes-in-flight",
     }
 }

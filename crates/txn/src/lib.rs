@@ -64,6 +64,7 @@ pub mod key;
 pub mod lock;
 mod metrics;
 pub mod mvcc;
+pub mod read_set;
 mod recent;
 pub mod resolved_ts;
 pub mod scheduler;

@@ -40,8 +40,10 @@ pub struct Lock {
     pub txn_size: u64,
     /// The transaction cannot commit below this timestamp. Zero if not set.
     pub min_commit_ts: Ts,
-    /// Readers wait instead of pushing `min_commit_ts`. Only from cluster level 5 on.
+    /// Readers wait for a while instead of pushing `min_commit_ts`. Only from cluster level 5 on.
     pub stops_pushes: bool,
+    /// See [`Prewrite::conflicts_after`](crate::command::Prewrite::conflicts_after).
+    pub conflicts_after: Ts,
     pub use_async_commit: bool,
     /// The user keys of the other locks. Only the primary lock of an async commit has them.
     pub secondaries: Vec<Bytes>,
@@ -71,6 +73,7 @@ impl Lock {
             txn_size: 0,
             min_commit_ts: Ts(0),
             stops_pushes: false,
+            conflicts_after: Ts(0),
             use_async_commit: false,
             secondaries: Vec::new(),
             locked_with_conflict: false,
@@ -152,6 +155,10 @@ impl Lock {
         if self.stops_pushes {
             out.push(STOPS_PUSHES);
         }
+        if self.conflicts_after.is_some() {
+            out.push(CONFLICTS_AFTER);
+            fields::put_ts(&mut out, self.conflicts_after);
+        }
         if self.txn_size > 0 {
             out.push(TXN_SIZE);
             fields::put_number(&mut out, self.txn_size);
@@ -203,6 +210,7 @@ impl Lock {
                 GENERATION => lock.generation = fields.number()?,
                 MIN_COMMIT_TS => lock.min_commit_ts = fields.ts()?,
                 STOPS_PUSHES => lock.stops_pushes = true,
+                CONFLICTS_AFTER => lock.conflicts_after = fields.ts()?,
                 TXN_SIZE => lock.txn_size = fields.number()?,
                 TXN_SOURCE => lock.txn_source = fields.number()?,
                 SHORT_VALUE => lock.short_value = Some(fields.bytes()?),
@@ -222,6 +230,7 @@ const FOR_UPDATE_TS: u8 = b'f';
 const GENERATION: u8 = b'g';
 const MIN_COMMIT_TS: u8 = b'm';
 const STOPS_PUSHES: u8 = b'n';
+const CONFLICTS_AFTER: u8 = b'o';
 const TXN_SIZE: u8 = b's';
 const TXN_SOURCE: u8 = b't';
 const SHORT_VALUE: u8 = b'v';

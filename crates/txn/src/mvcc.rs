@@ -26,7 +26,7 @@ use base::{Ts, WallTime};
 use bytes::Bytes;
 
 pub use batch::{BatchScanner, Times, Visit};
-pub use changes::{ChangeSink, Version, scan_changed_keys, scan_changes};
+pub use changes::{ChangeSink, Version, check_unchanged, scan_changed_keys, scan_changes};
 pub use expired::{ExpiredSlice, ExpirySearch};
 pub use get::{get, get_counted, get_flushed};
 pub use inspect::{History, Locks, find_transaction, history};
@@ -59,6 +59,8 @@ pub struct ReadOptions {
     /// Transactions that have committed at or before `ts`. The read treats their locks as commit records.
     pub access_locks: BTreeSet<Ts>,
     pub cutoff: Cutoff,
+    /// The timestamp of an earlier read that this one validates. A break in history that prevents that read fails this one too.
+    pub history_ts: Option<Ts>,
 }
 
 /// Decides which puts have [expired](base::expiry) for a read. By default none has.

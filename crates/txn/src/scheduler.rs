@@ -12,7 +12,7 @@
 //! The job runs the command's action outside of the scheduler's lock. A pessimistic lock request that meets another transaction's
 //! lock gives up its latches and its admission quota, waits in the key's queue, and starts again when the lock is released. A
 //! command that sweeps a region repeats the stages for each batch of keys. Atomic batches that wait for one latch share the
-//! remaining stages (`group`).
+//! remaining stages (`group`). A prewrite that validates reads takes a timestamp and a second snapshot (`one_step`).
 //!
 //! Latches are held until replication responds, even if the client has gone, because no other command may read the keys while a
 //! write is in flight. A write from a term that has ended is eventually reported with an unknown outcome. That is safe because
@@ -28,6 +28,7 @@ mod latch;
 mod lock_wait;
 mod map;
 mod memory;
+mod one_step;
 mod rollbacks;
 mod stripe;
 mod task;
@@ -54,7 +55,7 @@ use crate::metrics;
 use crate::mvcc::ReadStats;
 use crate::recent::Recent;
 
-pub use group::{CommitTimestampRequest, CommitTimestamps};
+pub use group::CommitTimestampRequest;
 pub use job::{Job, JobResult};
 use latch::Latches;
 use map::FastMap;
@@ -116,7 +117,7 @@ pub enum Event {
     /// respond.
     Timestamp { task: TaskId, ts: Option<Ts> },
     /// The response to [`Effects::commit_timestamps`], or `None` if the TSO did not respond.
-    CommitTimestamps { task: TaskId, issued: Option<CommitTimestamps> },
+    CommitTimestamps { task: TaskId, issued: Option<Ts> },
     /// The response to [`Effects::detect`] if the wait would close a cycle. It names no region, so every stripe gets it.
     Deadlock(Deadlock),
     /// From [`Effects::messages`]: a queued command was given its quota.

@@ -186,6 +186,7 @@ impl FeedHost {
             force_sync_commit: false,
             resolving_pessimistic_lock: false,
             verify_is_primary: true,
+            conflicts_after: Ts(0),
         });
         let commit_ts = match self.run(&primary, check).await? {
             Output::Status(TxnStatus::Locked { pushed, .. }) => {

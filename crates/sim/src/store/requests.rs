@@ -126,6 +126,7 @@ async fn dispatch(host: &Host, txn: &Txn, call: &Call, action: TxnAction) -> sto
                 key_only: false,
                 reverse: false,
                 sample_step: 0,
+                changed_since: Ts(0),
             };
             pairs(txn.scan(call, scan, read_options(call, &options)).await?.decode())?
         }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use base::runtime;
+use base::{Ts, runtime};
 use bytes::Bytes;
 use proto::kvrpcpb::{KeyRange, KvPair};
 use storage::call::Call;
@@ -115,6 +115,7 @@ impl Services {
             key_only,
             reverse,
             sample_step: 0,
+            changed_since: Ts(0),
         };
         pairs(self.txn.scan(call, scan, snapshot).await?.decode())
     }
@@ -167,7 +168,7 @@ impl From<storage::txn::Error> for TableError {
         match error {
             storage::txn::Error::Txn(txn::Error::Region { source, .. }) => TableError::Region(source),
             storage::txn::Error::Txn(txn::Error::Engine(engine::Error::Corrupt { .. })) => TableError::Region(CORRUPT),
-            storage::txn::Error::BrokenHistory { .. } => TableError::BrokenHistory,
+            storage::txn::Error::Txn(txn::Error::BrokenHistory { .. }) => TableError::BrokenHistory,
             other => TableError::Unexpected(base::log::chain(&other).to_string()),
         }
     }

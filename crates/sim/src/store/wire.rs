@@ -154,6 +154,7 @@ async fn scan(txn: &Txn, call: &Call, request: kvrpcpb::ScanRequest) -> Result<k
         key_only: request.key_only,
         reverse: request.reverse,
         sample_step: 0,
+        changed_since: Ts(request.ferrite_changed_since),
     };
     Ok(kvrpcpb::ScanResponse {
         pairs: txn.scan(call, scan, options).await?.decode(),
@@ -226,6 +227,7 @@ async fn check_secondaries(
     let command = Command::CheckSecondaryLocks {
         keys: txn.keys(call)?.keys(&request.keys)?,
         start_ts: Ts(request.start_version),
+        conflicts_after: Ts(request.ferrite_conflicts_after),
     };
     wire::secondaries(txn.run(call, command).await?)
 }

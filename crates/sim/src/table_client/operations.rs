@@ -452,6 +452,8 @@ fn prewrite(mutations: Vec<Mutation>, primary: Bytes, start_ts: Ts) -> TableActi
         is_retry: false,
         generation: 0,
         txn_source: 0,
+        reads: None,
+        conflicts_after: Ts(0),
     }))
 }
 

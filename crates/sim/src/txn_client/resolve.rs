@@ -35,6 +35,7 @@ pub async fn check_owner(session: &Session, blocking: &Locked, caller_start_ts: 
             force_sync_commit,
             resolving_pessimistic_lock: blocking.lock.is_pessimistic(),
             verify_is_primary: true,
+            conflicts_after: Ts(0),
         };
         match ask_primary(session, check).await? {
             None => return Ok(OwnerStatus::Running { can_bypass: false }),
@@ -79,6 +80,7 @@ async fn check_secondaries(session: &Session, primary: &Locked) -> CallResult<Op
         TxnAction::Command(Command::CheckSecondaryLocks {
             keys: keys.to_vec(),
             start_ts,
+            conflicts_after: Ts(0),
         })
     };
     let mut owner_status = OwnerStatus::Committed(primary.lock.min_commit_ts);

@@ -308,6 +308,7 @@ async fn check_rollback_is_kept(session: &Session, primary: Key, start_ts: Ts) {
         force_sync_commit: false,
         resolving_pessimistic_lock: false,
         verify_is_primary: true,
+        conflicts_after: Ts(0),
     };
     let action = || TxnAction::Command(Command::CheckTxnStatus(check.clone()));
     if let Err(CallError::Rejected(error)) = session.call(&primary, action).await

@@ -82,7 +82,7 @@ fn batch_of(request: ApplyRequest, keys: Keys) -> Result<Batch> {
     })
 }
 
-fn check_of(check: ApplyCheck, keys: Keys) -> Result<Check> {
+pub(super) fn check_of(check: ApplyCheck, keys: Keys) -> Result<Check> {
     use apply_check::Kind;
     let condition = match Kind::try_from(check.kind) {
         Ok(Kind::Exists) => Condition::Exists,
@@ -120,7 +120,7 @@ fn response_of(verdict: Verdict, start_ts: Ts) -> Result<ApplyResponse> {
         Verdict::Committed { commit_ts, counters } => (response.commit_ts, response.counters) = (commit_ts.0, counters),
         Verdict::Failed { index, error, current } => response.failure = Some(failure_of(index, error, current)),
         Verdict::RolledBack => response.rolled_back = true,
-        Verdict::Unknown { cause, at } => return Err(Error::BrokenHistory { ts: start_ts, cause, at }),
+        Verdict::Unknown { cause, at } => return Err(TxnError::BrokenHistory { ts: start_ts, cause, at }.into()),
     }
     Ok(response)
 }

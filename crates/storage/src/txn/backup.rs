@@ -1,17 +1,12 @@
 //! A snapshot for a backup, which reads the keys of all keyspaces and API modes.
 
-use std::time::Duration;
-
-use base::{Ts, runtime};
-use engine::kv::{self, SnapshotRef, feed_state};
+use base::Ts;
+use engine::kv::SnapshotRef;
 use proto::kvrpcpb::KeyRange;
 use txn::mvcc::ReadOptions;
 
-use super::read::region;
 use super::{Result, Txn, breaks};
 use crate::call::Call;
-
-const BREAK_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 impl Txn {
     /// Prepares a read of a range of region keys. The caller must check the locks in the snapshot.
@@ -25,6 +20,7 @@ impl Txn {
         base_ts: Ts,
     ) -> Result<SnapshotRef> {
         self.record_read(options.ts).await?;
+        // The next increment assumes that this backup has their effect.
         self.wait_for_breaks(call, options.ts).await?;
         self.wait_for_memory_locks(call, &range.start_key, &range.end_key, options)
             .await?;
@@ -36,26 +32,12 @@ impl Txn {
         }
         Ok(snapshot)
     }
-
-    /// Waits for the range deletions and ingestions that may be dated before `ts`. The next increment assumes that this backup
-    /// has their effect.
-    async fn wait_for_breaks(&self, call: &Call, ts: Ts) -> Result<()> {
-        let Some(stamper) = self.stamper() else { return Ok(()) };
-        let is_earlier = |(of, below)| [call.ctx.region, feed_state::STORE].contains(&of) && below < ts;
-        while stamper.in_flight().into_iter().any(is_earlier) {
-            if runtime::now() >= call.deadline {
-                let reason = "a range deletion or an ingestion is in progress";
-                return Err(region(kv::Error::Busy { reason }));
-            }
-            runtime::sleep(BREAK_POLL_INTERVAL).await;
-        }
-        Ok(())
-    }
 }
 
 #[cfg(test)]
 mod tests {
     use std::sync::Arc;
+    use std::time::Duration;
 
     use engine::kv::MemKv;
 

@@ -4,9 +4,11 @@
 //! A break is stored and published before it changes any data. A read compares its timestamp with the store's newest break
 //! after it has taken its snapshot. Only an older read looks for the breaks of its keys, and finds them in that same snapshot.
 
+use std::time::Duration;
+
 use base::{Ts, runtime};
 use engine::kv::claims::Target;
-use engine::kv::{self, FeedState, Range, SnapshotRef};
+use engine::kv::{self, FeedState, Range, SnapshotRef, feed_state};
 use proto::kvrpcpb::KeyRange;
 use txn::{Command, Error as TxnError};
 
@@ -15,7 +17,23 @@ use super::{Error, Result, Txn};
 use crate::call::{self, Call};
 use crate::offload;
 
+const BREAK_POLL_INTERVAL: Duration = Duration::from_millis(10);
+
 impl Txn {
+    /// Waits for the range deletions and ingestions that may be dated before `ts`.
+    pub(super) async fn wait_for_breaks(&self, call: &Call, ts: Ts) -> Result<()> {
+        let Some(stamper) = self.stamper() else { return Ok(()) };
+        let is_earlier = |(of, below)| [call.ctx.region, feed_state::STORE].contains(&of) && below < ts;
+        while stamper.in_flight().into_iter().any(is_earlier) {
+            if runtime::now() >= call.deadline {
+                let reason = "a range deletion or an ingestion is in progress";
+                return Err(region(kv::Error::Busy { reason }));
+            }
+            runtime::sleep(BREAK_POLL_INTERVAL).await;
+        }
+        Ok(())
+    }
+
     /// Returns false if a read at `ts` needs no [`check_read`]. Call it after taking the snapshot.
     pub(super) fn may_prevent_read(&self, ts: Ts) -> bool {
         self.stamper().is_some_and(|stamper| stamper.tap.may_prevent_read(ts))
@@ -53,7 +71,7 @@ pub(super) async fn check_read(call: &Call, view: SnapshotRef, ranges: Vec<KeyRa
         return Ok(());
     };
     let (cause, at) = (event.cause(), Ts(event.ts));
-    Err(Error::BrokenHistory { ts, cause, at })
+    Err(TxnError::BrokenHistory { ts, cause, at }.into())
 }
 
 /// Fails if the versions above `base_ts` may not describe all changes of the encoded `ranges` of `view`.

@@ -32,6 +32,11 @@ impl Txn {
     /// validated.
     pub(super) fn fit_to_level(&self, command: &mut Command) -> Result<()> {
         let level = self.cluster_level();
+        if let Command::Prewrite(prewrite) = command
+            && level < ClusterLevel::V0_6
+        {
+            prewrite.conflicts_after = Ts(0);
+        }
         match command {
             _ if level >= ClusterLevel::V0_5 => {}
             Command::Prewrite(prewrite) => {

@@ -47,7 +47,7 @@ use txn::command::Prewrite;
 use txn::concurrency::ConcurrencyManager;
 use txn::resolved_ts::MinCommitTsCache;
 use txn::scheduler::{Config, Event, MemoryLockSnapshot, Scheduler};
-use txn::{Command, Error as TxnError, Output};
+use txn::{Command, Error as TxnError, Key, Output};
 
 use crate::ApiVersion;
 use crate::budget::BudgetError;
@@ -85,12 +85,6 @@ pub enum Error {
     InvertedRange,
     #[error("cannot flash back the region: {0}")]
     Flashback(String),
-    // Released clients match "changed their history" or "begin anew", after which they run a transaction again.
-    #[error(
-        "the keys cannot be read at timestamp {ts}, because {cause} at {at} has changed their history: begin anew with a newer \
-         timestamp"
-    )]
-    BrokenHistory { ts: Ts, cause: Cause, at: Ts },
     #[error(
         "the changes of the keys since timestamp {base_ts} are unknown, because {cause} at {at} has changed their history: take \
          a full backup"
@@ -228,8 +222,10 @@ impl Txn {
             .map_err(read::region)?;
         let command = Arc::new(command);
         Ok(match &*command {
-            Command::Prewrite(prewrite) if prewrite.rejects_newer_records() && !prewrite.mutations.is_empty() => {
-                self.prewrite_optimistic(call, &command, prewrite).await?
+            Command::Prewrite(prewrite)
+                if prewrite.reads.is_some() || (prewrite.rejects_newer_records() && !prewrite.mutations.is_empty()) =>
+            {
+                self.prewrite_with_waits(call, &command, prewrite).await?
             }
             other => match self.submit(call.ctx.clone(), command.clone(), call.deadline).await {
                 Err(error) if matches!(other, Command::Commit(_)) => return Err(self.mask_inconclusive(error).into()),
@@ -239,7 +235,7 @@ impl Txn {
     }
 
     /// Runs `command`, which is `prewrite`, with the waits of [`contention`].
-    async fn prewrite_optimistic(&self, call: &Call, command: &Arc<Command>, prewrite: &Prewrite) -> txn::Result<Output> {
+    async fn prewrite_with_waits(&self, call: &Call, command: &Arc<Command>, prewrite: &Prewrite) -> txn::Result<Output> {
         let contention = &self.shell.contention;
         let mut watch = contention.watch(call, &prewrite.mutations[0].key);
         loop {
@@ -254,8 +250,10 @@ impl Txn {
                 Err(TxnError::WriteConflict { key, .. }) => Some(key),
                 _ => newer_lock.map(|locked| &locked.key),
             };
+            // Only the optimistic writers of a key take turns. A key that is only read is waited for as in any read.
+            let is_contested = |key: &&Key| prewrite.rejects_newer_records() && command.keys().any(|written| written == *key);
             // Boxed, so that these rare paths do not enlarge every request.
-            if let Some(key) = lost_key {
+            if let Some(key) = lost_key.filter(is_contested) {
                 Box::pin(contention.wait_for_turn(call, key)).await;
             } else if let Some(locked) = locks.first()
                 && let Some(next) = Box::pin(watch.wait(locked)).await
@@ -364,7 +362,7 @@ pub(crate) mod tests {
     use futures::FutureExt;
     use futures::future::BoxFuture;
     use txn::mvcc::{Isolation, ReadOptions};
-    use txn::{Key, Lock, LockKind, Write, WriteKind};
+    use txn::{Lock, LockKind, Write, WriteKind};
 
     use super::*;
 
@@ -459,6 +457,7 @@ pub(crate) mod tests {
             key_only: false,
             reverse: false,
             sample_step: 0,
+            changed_since: Ts(0),
         };
         let late = call(Duration::ZERO);
         let few = txn.scan(&late, scan(10), ReadOptions::snapshot(Ts(5))).await;
@@ -487,6 +486,7 @@ pub(crate) mod tests {
             key_only: false,
             reverse: false,
             sample_step: 0,
+            changed_since: Ts(0),
         };
         let pairs = match way {
             0 => txn.get(&call, key, options).await.map(|_| Vec::new()),

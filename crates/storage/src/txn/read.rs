@@ -45,6 +45,8 @@ pub struct Scan {
     pub reverse: bool,
     /// Returns only every n-th pair. Zero and one return all pairs.
     pub sample_step: usize,
+    /// Unless this is zero, the scan returns no pairs, and fails with a write conflict if the range has changed since then.
+    pub changed_since: Ts,
 }
 
 /// Wraps the region error of a read.
@@ -205,6 +207,19 @@ impl Txn {
         };
         let snapshot = self.read_view(call, &mut options, || vec![range()]).await?;
         check_overlaps(&*snapshot, &lower, &upper, scan.reverse)?;
+        if scan.changed_since.is_some() {
+            self.concurrency
+                .check_ranges_safe_point(|| vec![range()], scan.changed_since)?;
+            let check = move || {
+                Ok(mvcc::check_unchanged(
+                    &*snapshot,
+                    (&lower, &upper),
+                    scan.changed_since,
+                    &options,
+                )?)
+            };
+            return Box::pin(run_blocking_read(check)).await.map(|()| Pairs::default());
+        }
         let read = move |quota| async move {
             let mut slice_timer = SliceTimer::default();
             let mut collector = ScanCollector::new(scan.limit, scan.sample_step, quota);

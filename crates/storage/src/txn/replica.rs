@@ -146,6 +146,10 @@ impl Txn {
         ranges: impl Fn() -> Vec<KeyRange>,
     ) -> Result<SnapshotRef> {
         options.cutoff = self.cutoff(options.ts, call.now);
+        // A read above a range deletion must see it, because its transaction's commit looks only for later breaks.
+        if self.shell.is_deleting_range() && options.ts != Ts::MAX {
+            Box::pin(self.wait_for_breaks(call, options.ts)).await?;
+        }
         // The rare paths are boxed, so that they do not enlarge every request.
         let view = if call.stale {
             Box::pin(self.stale_view(call, options, &ranges)).await?
@@ -153,8 +157,10 @@ impl Txn {
             self.current_view(call, options, &ranges).await?
         };
         self.check_view(&*view, options.ts, &ranges)?;
-        if self.may_prevent_read(options.ts) {
-            Box::pin(breaks::check_read(call, view.clone(), ranges(), options.ts)).await?;
+        for ts in [options.ts, options.history_ts.unwrap_or(Ts::MAX)] {
+            if self.may_prevent_read(ts) {
+                Box::pin(breaks::check_read(call, view.clone(), ranges(), ts)).await?;
+            }
         }
         Ok(view)
     }

@@ -56,7 +56,10 @@ pub struct SharedGets<'a> {
 impl Txn {
     /// Takes one snapshot for `gets`, each given by its key and options. Returns `None` unless that is possible without a wait.
     pub fn share_snapshot<'k>(&self, call: &Call, gets: impl Iterator<Item = (&'k [u8], ReadOptions)>) -> Option<SharedGets<'_>> {
-        let keys = self.keys(call).ok().filter(|_| !call.stale)?;
+        let keys = self
+            .keys(call)
+            .ok()
+            .filter(|_| !call.stale && !self.shell.is_deleting_range())?;
         let check = |(key, mut options): (&'k [u8], ReadOptions)| {
             let key = keys.key(key).ok()?;
             let may_read = self.try_record_read(options.ts) && self.concurrency.check_key(&key, &options).is_ok();

@@ -20,9 +20,7 @@ use engine::nowait;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use txn::concurrency::ConcurrencyManager;
-use txn::scheduler::{
-    CommitTimestampRequest, CommitTimestamps, Config, Effects, Event, Job, JobResult, Scheduler, WriteTask, stripe_of,
-};
+use txn::scheduler::{CommitTimestampRequest, Config, Effects, Event, Job, JobResult, Scheduler, WriteTask, stripe_of};
 
 use super::Timestamps;
 use super::commit_timestamps::{CommitTimestampQueue, TimestampRanges};
@@ -38,6 +36,8 @@ const TIMESTAMP_TIMEOUT: Duration = Duration::from_secs(5);
 pub struct Shell {
     pub contention: Contention,
     pub stamper: OnceLock<Arc<Stamper>>,
+    /// The range deletions that may have a timestamp, but are not applied yet.
+    range_deletions: AtomicU64,
     stripes: Vec<Stripe>,
     kv: Arc<dyn Kv>,
     timestamps: Timestamps,
@@ -95,6 +95,7 @@ impl Shell {
             stripes: Scheduler::stripes(&config, &concurrency).into_iter().map(stripe).collect(),
             contention: Contention::new(config, concurrency),
             stamper: OnceLock::new(),
+            range_deletions: AtomicU64::new(0),
             kv,
             timestamps,
             commit_timestamps: CommitTimestampQueue::new(timestamp_ranges),
@@ -110,6 +111,11 @@ impl Shell {
     /// Delivers an event to the stripe of `region`.
     pub fn send(self: &Arc<Self>, region: RegionId, event: Event) {
         self.on(stripe_of(region, self.stripes.len()), event);
+    }
+
+    /// Returns false if a snapshot that is taken from now on has every range deletion with an earlier timestamp.
+    pub fn is_deleting_range(&self) -> bool {
+        self.range_deletions.load(Ordering::SeqCst) > 0
     }
 
     /// Delivers an event to every stripe.
@@ -185,7 +191,8 @@ impl Shell {
             let reply = move |result| shell.on(stripe, Event::Snapshot { task, result });
             self.kv.snapshot(&ctx, runtime::now(), Box::new(reply));
         }
-        for job in jobs {
+        for mut job in jobs {
+            job.skip_breaks_unless(|ts| self.stamper.get().is_some_and(|stamper| stamper.tap.may_prevent_read(ts)));
             self.run(stripe, job);
         }
         for write in writes {
@@ -223,19 +230,11 @@ impl Shell {
     }
 
     fn request_commit_timestamps(self: &Arc<Self>, stripe: usize, request: CommitTimestampRequest) {
-        let (shell, CommitTimestampRequest { task, count, start_ts }) = (self.clone(), request);
+        let (shell, CommitTimestampRequest { task, count }) = (self.clone(), request);
         if count > 1 {
             runtime::reach("batches_grouped");
         }
-        let reply = move |first: Option<Ts>| {
-            // The group has its snapshot, so the store knows every break that has changed it.
-            let checks_breaks = shell
-                .stamper
-                .get()
-                .is_some_and(|stamper| stamper.tap.may_prevent_read(start_ts));
-            let issued = first.map(|first| CommitTimestamps { first, checks_breaks });
-            shell.on(stripe, Event::CommitTimestamps { task, issued });
-        };
+        let reply = move |issued: Option<Ts>| shell.on(stripe, Event::CommitTimestamps { task, issued });
         self.commit_timestamps.request(&self.spawner, count, Box::new(reply));
     }
 
@@ -246,10 +245,12 @@ impl Shell {
             return self.replicate(stripe, write, None);
         };
         let (shell, stamper) = (self.clone(), stamper.clone());
+        self.range_deletions.fetch_add(1, Ordering::SeqCst);
         self.spawner.spawn(async move {
             match stamper.stamp(&mut write.ctx, write.deadline).await {
                 Ok(stamp) => shell.replicate(stripe, write, Some(stamp)),
                 Err(error) => {
+                    shell.range_deletions.fetch_sub(1, Ordering::SeqCst);
                     let (task, result, stages) = (write.task, Err(error), Default::default());
                     shell.on(stripe, Event::Written { task, result, stages });
                 }
@@ -260,7 +261,10 @@ impl Shell {
     fn replicate(self: &Arc<Self>, stripe: usize, write: WriteTask, stamp: Option<Stamp>) {
         let (shell, task, submitted) = (self.clone(), write.task, runtime::now());
         let reply = move |result| {
-            drop(stamp);
+            if let Some(stamp) = stamp {
+                drop(stamp);
+                shell.range_deletions.fetch_sub(1, Ordering::SeqCst);
+            }
             let stages = WriteTimes::current().stages(submitted);
             shell.on(stripe, Event::Written { task, result, stages });
         };

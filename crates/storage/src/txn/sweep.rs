@@ -215,6 +215,8 @@ impl Sweep {
             is_retry: false,
             generation: 0,
             txn_source: 0,
+            reads: None,
+            conflicts_after: Ts(0),
         };
         self.txn.run(call, Command::Prewrite(prewrite)).await?;
         runtime::reach("expired_key_swept");

@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use base::Ts;
 use base::expiry::Ttl;
 use bytes::Bytes;
+use engine::kv::Range;
 use proto::deadlock::WaitForEntry;
 use proto::kvrpcpb::prewrite_request::PessimisticAction;
 use proto::kvrpcpb::{self as wire, IsolationLevel, LockInfo, PessimisticLockKeyResultType as ResultType};
@@ -17,9 +18,11 @@ use txn::command::{
 use txn::error::WaitFor;
 use txn::lock::Locked;
 use txn::mvcc::{History, Isolation, ReadOptions};
+use txn::read_set::ReadSet;
 use txn::{Command, LockKind, Output, WriteKind};
 
 pub use self::key_error::key_error;
+use super::apply::check_of;
 use super::keys::Keys;
 use super::{Error, Result};
 
@@ -47,6 +50,7 @@ pub fn read_options(context: Option<&wire::Context>, version: u64) -> ReadOption
         IsolationLevel::Rc => Isolation::ReadCommitted,
         IsolationLevel::RcCheckTs => Isolation::ReadCommittedCheckTs,
     };
+    options.history_ts = (context.ferrite_history_ts > 0).then_some(Ts(context.ferrite_history_ts));
     options.bypass_locks = timestamps(&context.resolved_locks);
     options.access_locks = timestamps(&context.committed_locks);
     options
@@ -61,7 +65,7 @@ fn check_not_max(timestamps: &[u64]) -> Result<()> {
     }
 }
 
-pub fn prewrite(request: wire::PrewriteRequest, keys: Keys, is_retry: bool) -> Result<Prewrite> {
+pub fn prewrite(mut request: wire::PrewriteRequest, keys: Keys, is_retry: bool) -> Result<Prewrite> {
     check_not_max(&[request.start_version, request.for_update_ts, request.min_commit_ts])?;
     // A lock that names an invalid key could never be resolved.
     keys.check(&request.primary_lock)?;
@@ -71,6 +75,11 @@ pub fn prewrite(request: wire::PrewriteRequest, keys: Keys, is_retry: bool) -> R
     if !request.txn_file_chunks.is_empty() {
         return Err(invalid("file-based transactions are not supported"));
     }
+    let reads = request
+        .ferrite_reads
+        .take()
+        .map(|reads| read_set(*reads, &request, keys).map(Box::new))
+        .transpose()?;
     let assertion_level = match request.assertion_level() {
         wire::AssertionLevel::Off => AssertionLevel::Off,
         wire::AssertionLevel::Fast => AssertionLevel::Fast,
@@ -99,12 +108,47 @@ pub fn prewrite(request: wire::PrewriteRequest, keys: Keys, is_retry: bool) -> R
         max_commit_ts: Ts(request.max_commit_ts),
         // The Rust client lists all keys of the transaction even without async commit.
         secondaries: request.use_async_commit.then_some(request.secondaries),
-        one_phase: request.try_one_pc,
+        one_phase: request.try_one_pc || reads.is_some(),
         skip_constraint_check: request.skip_constraint_check,
         assertion_level,
         is_retry,
         generation: 0,
         txn_source: 0,
+        reads,
+        conflicts_after: Ts(request.ferrite_conflicts_after),
+    })
+}
+
+fn read_set(reads: wire::ReadSet, request: &wire::PrewriteRequest, keys: Keys) -> Result<ReadSet> {
+    if request.mutations.is_empty() || request.try_one_pc || request.use_async_commit {
+        return Err(invalid(
+            "a prewrite with a read set needs a mutation, and cannot ask for 1PC or async commit",
+        ));
+    }
+    if reads.read_ts > request.start_version.max(request.for_update_ts) {
+        return Err(invalid(
+            "the timestamp of a read set must not be after those of its transaction",
+        ));
+    }
+    if reads.keys.len() + reads.ranges.len() + reads.guards.len() > txn::read_set::ITEMS_MAX {
+        return Err(invalid("a read set may have at most 1024 keys, ranges and guards"));
+    }
+    let mut ranges = Vec::with_capacity(reads.ranges.len());
+    for range in &reads.ranges {
+        ranges.extend(
+            keys.scan_range(&range.start_key, &range.end_key)?
+                .map(|(start, end)| Range { start, end }),
+        );
+    }
+    Ok(ReadSet {
+        read_ts: Ts(reads.read_ts),
+        keys: keys.keys(&reads.keys)?,
+        ranges,
+        guards: reads
+            .guards
+            .into_iter()
+            .map(|guard| check_of(guard, keys))
+            .collect::<Result<_>>()?,
     })
 }
 
@@ -234,6 +278,7 @@ pub fn check_txn_status(request: &wire::CheckTxnStatusRequest, keys: Keys) -> Re
         force_sync_commit: request.force_sync_commit,
         resolving_pessimistic_lock: request.resolving_pessimistic_lock,
         verify_is_primary: request.verify_is_primary,
+        conflicts_after: Ts(request.ferrite_conflicts_after),
     }))
 }
 
@@ -449,6 +494,7 @@ pub fn lock_info(locked: &Locked) -> txn::Result<LockInfo> {
         use_async_commit: lock.use_async_commit,
         min_commit_ts: lock.min_commit_ts.0,
         secondaries: lock.secondaries.clone(),
+        ferrite_conflicts_after: lock.conflicts_after.0,
         // Zero means unknown.
         duration_to_last_update_ms: locked.age.map_or(0, |age| (age.as_millis() as u64).max(1)),
         ..Default::default()

@@ -101,7 +101,11 @@ impl Action<'_> {
         let mut group = Group {
             keys: BTreeMap::new(),
             endings: BTreeMap::new(),
-            breaks: apply.checks_breaks.then(|| self.input.snapshot.feed_state()).transpose()?,
+            breaks: self
+                .input
+                .checks_breaks
+                .then(|| self.input.snapshot.feed_state())
+                .transpose()?,
             returned_bytes: 0,
         };
         for key in apply.keys() {

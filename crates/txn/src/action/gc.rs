@@ -26,7 +26,7 @@ impl Action<'_> {
         let (mut bytes, mut deletes, mut keys_done) = (0, Vec::new(), 0);
         'keys: for key in keys {
             let safe_point = safe_point.of(key.encoded());
-            let mut versions = Versions::open(self.input.snapshot, key, safe_point)?;
+            let mut versions = Versions::open(self.reader.snapshot, key, safe_point)?;
             let (mut gc_filter, mut last) = (GcFilter::new(safe_point), None);
             while let Some((ts, write)) = versions.next()? {
                 match gc_filter.decide(ts, &write) {

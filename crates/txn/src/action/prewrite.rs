@@ -79,6 +79,7 @@ impl<'a> Planned<'a> {
         lock.min_commit_ts = prewrite.min_commit_ts;
         lock.generation = prewrite.generation;
         lock.txn_source = prewrite.txn_source;
+        lock.conflicts_after = prewrite.conflicts_after;
         lock.value_ttl = mutation.ttl;
         if let Some(held) = &held {
             lock.is_shared = held.is_shared;
@@ -89,12 +90,27 @@ impl<'a> Planned<'a> {
         let held = held.is_some();
         Planned { mutation, lock, held }
     }
+
+    fn memory_lock(&self) -> (Key, Lock) {
+        let mut lock = self.lock.clone();
+        // A 1PC is committed as soon as it is written, so even a read of the latest version must wait for it.
+        lock.use_async_commit = true;
+        (self.mutation.key.clone(), lock)
+    }
 }
 
 impl Prewrite {
     /// Returns true if the store computes the `commit_ts`, so that this request can commit the transaction.
     pub(crate) fn may_commit(&self) -> bool {
         self.secondaries.is_some() || self.one_phase
+    }
+
+    /// Returns the in-memory locks of a one-step commit.
+    pub(crate) fn memory_locks(&self) -> Vec<(Key, Lock)> {
+        self.mutations
+            .iter()
+            .map(|mutation| Planned::new(self, mutation, None).memory_lock())
+            .collect()
     }
 
     /// Returns the timestamp of the transaction's latest read.
@@ -189,13 +205,16 @@ impl Action<'_> {
                 },
             }
         }
-        match assertion {
-            _ if !locked.is_empty() => Ok(Output::Prewritten(Prewritten {
-                locked,
-                ..Prewritten::default()
-            })),
-            Some(failed) => Err(failed),
-            None => self.write_locks(prewrite, plan).map(Output::Prewritten),
+        if !locked.is_empty() {
+            return Ok(Output::Prewritten(Prewritten::blocked_by(locked)));
+        }
+        // A duplicate must not fail, because its locks may already amount to an async commit.
+        if plan.done.is_empty() {
+            self.check_history(prewrite)?;
+        }
+        match assertion.map_or_else(|| self.write_locks(prewrite, plan), Err) {
+            Err(Error::Locked(on_read)) => Ok(Output::Prewritten(Prewritten::blocked_by(vec![*on_read]))),
+            result => result.map(Output::Prewritten),
         }
     }
 
@@ -487,7 +506,7 @@ impl Action<'_> {
         // Two holders of a shared lock could compute the same `commit_ts`, so they fall back to 2PC.
         if (one_phase || async_commit)
             && !plan.locks.iter().any(|planned| planned.lock.is_shared)
-            && let Some(commit_ts) = self.compute_commit_ts(prewrite, &mut plan, async_commit)
+            && let Some(commit_ts) = self.choose_commit_ts(prewrite, &mut plan, async_commit)?
         {
             if one_phase {
                 result.one_phase_commit_ts = commit_ts;
@@ -502,6 +521,30 @@ impl Action<'_> {
         Ok(result)
     }
 
+    /// Returns `None` to fall back to 2PC. A one-step commit has its timestamp from PD, and fails if a read does not hold there.
+    fn choose_commit_ts(&mut self, prewrite: &Prewrite, plan: &mut Plan, async_commit: bool) -> Result<Option<Ts>> {
+        let Some(reads) = &prewrite.reads else {
+            return Ok(self.compute_commit_ts(prewrite, plan, async_commit));
+        };
+        let is_allowed = |ts: &Ts| *ts >= self.lowest_commit_ts(prewrite, plan) && !self.is_too_late(prewrite, *ts);
+        let Some(commit_ts) = self.input.commit_ts.filter(is_allowed) else {
+            return Ok(None);
+        };
+        Ok(self.validate(prewrite, reads, commit_ts)?.then_some(commit_ts))
+    }
+
+    /// Returns the lowest commit timestamp that the request, its new locks and the records of its keys allow.
+    fn lowest_commit_ts(&self, prewrite: &Prewrite, plan: &Plan) -> Ts {
+        // A key that skips the conflict check may have a record above the transaction's timestamps.
+        let newest = self.newest_record_ts.values().copied().max().unwrap_or_default();
+        let requested = plan.locks.iter().map(|planned| planned.lock.min_commit_ts).max();
+        Ts(prewrite.read_ts().max(newest).0.saturating_add(1)).max(requested.unwrap_or(prewrite.min_commit_ts))
+    }
+
+    fn is_too_late(&self, prewrite: &Prewrite, commit_ts: Ts) -> bool {
+        (prewrite.max_commit_ts.is_some() && commit_ts > prewrite.max_commit_ts) || !self.is_within_limit(commit_ts)
+    }
+
     /// Returns the lowest timestamp at which the transaction may commit. It is above all earlier reads, and in-memory locks block
     /// later reads from here on. Returns `None` to fall back to 2PC if it exceeds the client's `max_commit_ts` or an expiry.
     fn compute_commit_ts(&mut self, prewrite: &Prewrite, plan: &mut Plan, async_commit: bool) -> Option<Ts> {
@@ -509,24 +552,13 @@ impl Action<'_> {
         let mut commit_ts = done;
         // If all keys were prewritten before, their `min_commit_ts` must not change.
         if !plan.locks.is_empty() || plan.done.is_empty() {
-            // A key that skips the conflict check may have a record above the transaction's timestamps.
-            let newest = self.newest_record_ts.values().copied().max().unwrap_or_default();
-            let own = prewrite.read_ts().max(newest);
-            let requested = plan.locks.iter().map(|planned| planned.lock.min_commit_ts).max();
-            let lower_bound = Ts(own.0.saturating_add(1))
-                .max(done)
-                .max(requested.unwrap_or(prewrite.min_commit_ts));
-            let locks = plan.locks.iter().map(|planned| {
-                let mut lock = planned.lock.clone();
-                // A 1PC is committed as soon as it is written, so even a read of the latest version must wait for it.
-                lock.use_async_commit = true;
-                (planned.mutation.key.clone(), lock)
-            });
+            let lower_bound = self.lowest_commit_ts(prewrite, plan).max(done);
+            let locks = plan.locks.iter().map(Planned::memory_lock);
             let (min_commit_ts, guard) = self.input.concurrency.lock_keys(locks.collect(), lower_bound);
             self.guard = Some(guard);
             commit_ts = min_commit_ts;
         }
-        if (prewrite.max_commit_ts.is_some() && commit_ts > prewrite.max_commit_ts) || !self.is_within_limit(commit_ts) {
+        if self.is_too_late(prewrite, commit_ts) {
             self.guard = None;
             return None;
         }

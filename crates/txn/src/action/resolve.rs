@@ -103,7 +103,7 @@ impl Action<'_> {
     /// Returns a batch of the locks that match `is_selected`, and where to continue if the scan has not ended.
     fn scan_locks(&self, from: Option<&Bytes>, is_selected: impl Fn(&Lock) -> bool) -> Result<(Vec<Locked>, Option<Bytes>)> {
         let from = from.cloned().unwrap_or_default();
-        let mut locks = Locks::open(self.input.snapshot, self.input.memory, &from, b"")?;
+        let mut locks = Locks::open(self.reader.snapshot, self.input.memory, &from, b"")?;
         let mut found = Vec::new();
         for scanned in 0.. {
             let Some(locked) = locks.next()? else { break };

@@ -45,8 +45,20 @@ impl Action<'_> {
     /// Rolls the transaction back on `key`, whether or not it holds a lock there. It is idempotent, and fails if the transaction
     /// has committed the key.
     pub(super) fn rollback_key(&mut self, key: &Key, start_ts: Ts, protect: Protect) -> Result<()> {
+        let record = self.reader.txn_commit_record(key, start_ts)?;
+        self.rollback_with_record(key, start_ts, protect, record)
+    }
+
+    /// [`Action::rollback_key`] for a caller that has searched for the transaction's record.
+    pub(super) fn rollback_with_record(
+        &mut self,
+        key: &Key,
+        start_ts: Ts,
+        protect: Protect,
+        record: TxnCommitRecord,
+    ) -> Result<()> {
         let lock = self.own_lock(key, start_ts)?;
-        match self.reader.txn_commit_record(key, start_ts)? {
+        match record {
             TxnCommitRecord::Committed { commit_ts } => {
                 let key = key.clone();
                 return Err(Error::Committed {

@@ -10,6 +10,9 @@ use crate::key::Key;
 use crate::lock::{Lock, Locked};
 use crate::mvcc::TxnCommitRecord;
 
+/// How long readers wait for a transaction that has stopped pushes. It is below the clients' default deadline.
+const PUSHES_STOPPED_MS: u64 = 3000;
+
 impl Action<'_> {
     pub(super) fn heart_beat(
         &mut self,
@@ -27,6 +30,9 @@ impl Action<'_> {
         // The `min_commit_ts` of an async commit must not change, because its client may already have received it.
         let min_commit_ts = if lock.use_async_commit {
             lock.min_commit_ts
+        } else if stops_pushes && !lock.stops_pushes {
+            // The readers' wait counts from here. The client takes its commit timestamp afterwards.
+            lock.min_commit_ts.max(min_commit_ts).max(self.input.concurrency.max_ts())
         } else {
             lock.min_commit_ts.max(min_commit_ts)
         };
@@ -79,14 +85,16 @@ impl Action<'_> {
     }
 
     /// Pushes `min_commit_ts` above the calling reader, so that the reader need not wait. Three kinds of lock are not pushed:
-    /// that of an async commit, one whose client has stopped pushes, and one without `min_commit_ts`, whose client could not
+    /// that of an async commit, one whose client has just stopped pushes, and one without `min_commit_ts`, whose client could not
     /// handle a rejected commit.
     fn push(&mut self, check: &CheckTxnStatus, mut lock: Lock) -> TxnStatus {
         let caller = check.caller_start_ts;
         if caller == Ts::MAX {
             return still_locked(&check.primary, lock, true);
         }
-        let must_wait = lock.use_async_commit || (lock.stops_pushes && caller >= lock.min_commit_ts);
+        let is_stopped =
+            lock.stops_pushes && check.current_ts.physical_ms() < lock.min_commit_ts.physical_ms() + PUSHES_STOPPED_MS;
+        let must_wait = lock.use_async_commit || (is_stopped && caller >= lock.min_commit_ts);
         let pushable = lock.min_commit_ts.is_some() && caller.is_some() && !must_wait;
         if pushable && caller >= lock.min_commit_ts {
             let now = if check.current_ts == Ts::MAX {
@@ -94,7 +102,7 @@ impl Action<'_> {
             } else {
                 check.current_ts
             };
-            lock.min_commit_ts = Ts(caller.0 + 1).max(now);
+            (lock.min_commit_ts, lock.stops_pushes) = (Ts(caller.0 + 1).max(now), false);
             self.put_lock(&check.primary, lock.clone());
         }
         still_locked(&check.primary, lock, pushable)
@@ -102,7 +110,7 @@ impl Action<'_> {
 
     fn check_unlocked(&mut self, check: &CheckTxnStatus) -> Result<TxnStatus> {
         let (key, start_ts) = (&check.primary, check.start_ts);
-        match self.reader.txn_commit_record(key, start_ts)? {
+        match self.reader.bounded_commit_record(key, start_ts, check.conflicts_after)? {
             TxnCommitRecord::Committed { commit_ts } => Ok(TxnStatus::Committed { commit_ts }),
             TxnCommitRecord::RolledBack => Ok(TxnStatus::RolledBack),
             // A fenced primary gets no rollback record from its client, so the caller would wait for the whole TTL.
@@ -111,14 +119,14 @@ impl Action<'_> {
                 Err(Error::TxnNotFound { start_ts, key })
             }
             TxnCommitRecord::NotFound { .. } if check.resolving_pessimistic_lock => Ok(TxnStatus::NotExistIgnored),
-            TxnCommitRecord::NotFound { .. } => {
-                self.rollback_key(key, start_ts, Protect::Yes)?;
+            missing @ TxnCommitRecord::NotFound { .. } => {
+                self.rollback_with_record(key, start_ts, Protect::Yes, missing)?;
                 Ok(TxnStatus::NotExistRolledBack)
             }
         }
     }
 
-    pub(super) fn check_secondary_locks(&mut self, keys: &[Key], start_ts: Ts) -> Result<Output> {
+    pub(super) fn check_secondary_locks(&mut self, keys: &[Key], start_ts: Ts, conflicts_after: Ts) -> Result<Output> {
         self.input.concurrency.raise_max_ts(start_ts);
         let mut locks = Vec::with_capacity(keys.len());
         for key in keys {
@@ -131,7 +139,8 @@ impl Action<'_> {
                 Some(_) | None => {}
             }
             // The key has no prewritten lock. Either the transaction has committed, or this rollback ensures that it never will.
-            let status = match self.rollback_key(key, start_ts, Protect::Yes) {
+            let record = self.reader.bounded_commit_record(key, start_ts, conflicts_after)?;
+            let status = match self.rollback_with_record(key, start_ts, Protect::Yes, record) {
                 Ok(()) => SecondaryStatus::RolledBack,
                 Err(Error::Committed { commit_ts, .. }) => SecondaryStatus::Committed { commit_ts },
                 Err(other) => return Err(other),

@@ -85,6 +85,8 @@ fn prewrite(start_ts: u64, mutations: Vec<Mutation>) -> Prewrite {
         is_retry: false,
         generation: 0,
         txn_source: 0,
+        reads: None,
+        conflicts_after: Ts(0),
     }
 }
 
@@ -138,6 +140,7 @@ fn check_status(primary: &str, start_ts: u64, current_ts: Ts) -> CheckTxnStatus 
         force_sync_commit: false,
         resolving_pessimistic_lock: false,
         verify_is_primary: false,
+        conflicts_after: Ts(0),
     }
 }
 
@@ -196,7 +199,9 @@ impl Store {
             let outcome = run(
                 &command,
                 &Input {
-                    snapshot: &*snapshot,
+                    snapshot: &snapshot,
+                    checks_breaks: true,
+                    commit_ts: None,
                     concurrency: &self.concurrency,
                     memory: &self.memory,
                     in_memory_pessimistic: self.in_memory_pessimistic,
@@ -278,6 +283,7 @@ impl Store {
         let command = Command::CheckSecondaryLocks {
             keys: keys(users),
             start_ts: Ts(start_ts),
+            conflicts_after: Ts(0),
         };
         match self.run(command).expect("is checked") {
             Output::Secondaries(status) => status,

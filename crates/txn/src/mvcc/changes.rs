@@ -2,13 +2,16 @@
 //!
 //! It reports puts with their expiry, even if that has passed. A key changes only when the sweep commits its delete.
 
+use std::collections::BTreeMap;
+
 use base::expiry::Expiry;
 use base::{Ts, codec};
 use bytes::Bytes;
 use engine::kv::RegionSnapshot;
 use engine::{Cf, Cursor};
 
-use super::peek::{Peeked, decode, peek};
+use super::peek::{Peeked, decode, header, peek};
+use super::{Locks, ReadOptions};
 use crate::error::{Error, Result};
 use crate::write::WriteKind;
 
@@ -56,7 +59,9 @@ pub fn scan_changes(
         values.bypass_cache();
     }
     let mut scan = ChangeScan::new(base_ts, ts, values);
-    let is_complete = walk(&mut *records, |versioned, record| scan.on_record(versioned, record, sink))?;
+    let is_complete = walk(&mut *records, true, |versioned, record| {
+        scan.on_record(versioned, record, sink)
+    })?;
     Ok((!is_complete).then(|| scan.key.into()))
 }
 
@@ -75,7 +80,7 @@ pub fn scan_changed_keys(
     newer.bypass_cache();
     newer.skip_versions_up_to(base_ts.0);
     let mut scan = ChangeScan::new(base_ts, ts, snapshot.cursor(Cf::Default, start, end)?);
-    let is_complete = walk(&mut *newer, |versioned, record| {
+    let is_complete = walk(&mut *newer, true, |versioned, record| {
         let (key, commit_ts) = split(versioned)?;
         if !scan.enter(key, sink) {
             return Ok(false);
@@ -90,10 +95,38 @@ pub fn scan_changed_keys(
     Ok((!is_complete).then(|| scan.key.into()))
 }
 
+/// Fails with a write conflict if `[start, end)` has a put or a delete above `base_ts` that a read under `options` would see, and
+/// with `Error::Locked` if it may still get one. It skips the slices of the engine that have nothing above `base_ts`.
+pub fn check_unchanged(
+    snapshot: &dyn RegionSnapshot,
+    (start, end): (&[u8], &[u8]),
+    base_ts: Ts,
+    options: &ReadOptions,
+) -> Result<()> {
+    let in_memory = BTreeMap::new();
+    let mut locks = Locks::open(snapshot, &in_memory, start, end)?;
+    while let Some(locked) = locks.next()? {
+        options.check_lock(&locked.key, &locked.lock)?;
+    }
+    let mut newer = snapshot.cursor(Cf::Write, start, end)?;
+    newer.skip_versions_up_to(base_ts.0);
+    let check = |versioned: &[u8], record: &[u8]| {
+        let (key, commit_ts) = split(versioned)?;
+        if base_ts < commit_ts
+            && commit_ts <= options.ts
+            && let (WriteKind::Put | WriteKind::Delete, start_ts, _) = header(record)?
+        {
+            return Err(options.newer_version_conflict(key, start_ts, commit_ts));
+        }
+        Ok(true)
+    };
+    walk(&mut *newer, true, check).map(drop)
+}
+
 /// Returns false if `visit` has ended the walk.
-fn walk(cursor: &mut dyn Cursor, mut visit: impl FnMut(&[u8], &[u8]) -> Result<bool>) -> Result<bool> {
+pub(super) fn walk(cursor: &mut dyn Cursor, forward: bool, mut visit: impl FnMut(&[u8], &[u8]) -> Result<bool>) -> Result<bool> {
     let mut proceeds = Ok(true);
-    cursor.walk(true, &mut |versioned, record| {
+    cursor.walk(forward, &mut |versioned, record| {
         match visit(versioned, record) {
             Ok(true) => return true,
             other => proceeds = other,
@@ -104,7 +137,7 @@ fn walk(cursor: &mut dyn Cursor, mut visit: impl FnMut(&[u8], &[u8]) -> Result<b
 }
 
 #[inline]
-fn split(versioned: &[u8]) -> Result<(&[u8], Ts)> {
+pub(super) fn split(versioned: &[u8]) -> Result<(&[u8], Ts)> {
     codec::decode_ts_desc(versioned).map_err(|_| Error::Corrupt {
         what: "version of a key",
     })

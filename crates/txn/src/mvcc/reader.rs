@@ -9,6 +9,8 @@ use bytes::Bytes;
 use engine::kv::RegionSnapshot;
 use engine::{Cf, Cursor};
 
+use super::changes::{split, walk};
+use super::peek::header;
 use super::scan::SEEK_BOUND;
 use super::visibility::{Entry, Visibility};
 use super::{Found, ReadOptions, ReadStats};
@@ -144,6 +146,16 @@ pub enum TxnCommitRecord {
     },
 }
 
+impl TxnCommitRecord {
+    /// Interprets the transaction's record at `ts`, above its start. An atomic batch that has failed has a rollback record there.
+    fn of(kind: WriteKind, ts: Ts) -> TxnCommitRecord {
+        match kind {
+            WriteKind::Rollback => TxnCommitRecord::RolledBack,
+            WriteKind::Put | WriteKind::Delete | WriteKind::Lock => TxnCommitRecord::Committed { commit_ts: ts },
+        }
+    }
+}
+
 /// Reads from one snapshot and from the in-memory pessimistic locks.
 #[derive(Clone, Copy)]
 pub struct Reader<'a> {
@@ -224,24 +236,54 @@ impl<'a> Reader<'a> {
     }
 
     pub fn txn_commit_record(&self, key: &Key, start_ts: Ts) -> Result<TxnCommitRecord> {
+        self.bounded_commit_record(key, start_ts, Ts(0))
+    }
+
+    /// Like [`Reader::txn_commit_record`], given the transaction's [`conflicts_after`](crate::command::Prewrite::conflicts_after).
+    ///
+    /// A recent transaction is among the newest records. An old one is close to its `start_ts`, so the search then continues from
+    /// that end, and its cost does not grow with the versions that the key has got since.
+    pub fn bounded_commit_record(&self, key: &Key, start_ts: Ts, conflicts_after: Ts) -> Result<TxnCommitRecord> {
         let mut versions = self.versions(key, Ts::MAX)?;
-        let mut overlapped = None;
+        let (mut overlapped, mut newer) = (None, 0);
         while let Some((ts, write)) = versions.next()? {
             if ts < start_ts {
                 let older = Some((ts, write));
                 return Ok(TxnCommitRecord::NotFound { overlapped, older });
             }
-            // An atomic batch that has failed has its rollback record above `start_ts`.
-            if (ts == start_ts && write.rolls_back()) || (write.start_ts == start_ts && write.is_rollback()) {
+            if ts == start_ts && write.rolls_back() {
                 return Ok(TxnCommitRecord::RolledBack);
             }
             if ts == start_ts {
                 overlapped = Some(write);
-            } else if write.start_ts == start_ts && !write.is_rollback() {
-                return Ok(TxnCommitRecord::Committed { commit_ts: ts });
+            } else if write.start_ts == start_ts {
+                return Ok(TxnCommitRecord::of(write.kind, ts));
+            } else if newer < SEEK_BOUND {
+                newer += 1;
+            } else if let Some(found) = self.search_upwards(key, start_ts, conflicts_after)? {
+                return Ok(found);
+            } else {
+                versions = self.versions(key, start_ts)?;
             }
         }
         let older = None;
         Ok(TxnCommitRecord::NotFound { overlapped, older })
+    }
+
+    /// Searches from `start_ts` up to the transaction's record, or to one that rules it out.
+    fn search_upwards(&self, key: &Key, start_ts: Ts, conflicts_after: Ts) -> Result<Option<TxnCommitRecord>> {
+        if self.is_rolled_back(key, start_ts)? {
+            return Ok(Some(TxnCommitRecord::RolledBack));
+        }
+        let (mut cursor, mut found) = (self.versions_since(key, Ts(start_ts.0 + 1))?.cursor, None);
+        walk(&mut *cursor, false, |versioned, record| {
+            count(self.stats, ReadStats::RECORD);
+            let ((_, ts), (kind, writer, _)) = (split(versioned)?, header(record)?);
+            found = (writer == start_ts).then(|| TxnCommitRecord::of(kind, ts));
+            // Only a rollback record at its own `start_ts` can be written while another transaction holds the key.
+            let is_conflict = conflicts_after.is_some() && ts > conflicts_after && writer < ts;
+            Ok(found.is_none() && !is_conflict)
+        })?;
+        Ok(found)
     }
 }

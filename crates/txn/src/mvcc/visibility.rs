@@ -160,7 +160,7 @@ impl ReadOptions {
     }
 
     #[cold]
-    fn newer_version_conflict(&self, key: &[u8], start_ts: Ts, commit_ts: Ts) -> Error {
+    pub(super) fn newer_version_conflict(&self, key: &[u8], start_ts: Ts, commit_ts: Ts) -> Error {
         Error::WriteConflict {
             start_ts: self.ts,
             conflict_start_ts: start_ts,

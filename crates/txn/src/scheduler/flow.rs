@@ -107,7 +107,7 @@ impl Scheduler {
         }
     }
 
-    fn take_snapshot(&mut self, now: MonoTime, id: TaskId, fx: &mut Effects) {
+    pub(super) fn take_snapshot(&mut self, now: MonoTime, id: TaskId, fx: &mut Effects) {
         self.set_state(now, id, State::Snapshot);
         let task = self.task(id);
         fx.snapshots.push((id, task.ctx.clone()));
@@ -128,6 +128,9 @@ impl Scheduler {
         task.term_epoch = term_epoch;
         if task.group.is_some() {
             return self.request_commit_timestamps(now, id, snapshot, fx);
+        }
+        if task.command.reads().is_some() {
+            return self.on_one_step_snapshot(now, id, snapshot, fx);
         }
         if !task.needs_max_ts() || self.is_synced(term_epoch) {
             return self.run(now, id, snapshot, fx);
@@ -169,6 +172,11 @@ impl Scheduler {
     }
 
     pub(super) fn run(&mut self, now: MonoTime, id: TaskId, snapshot: SnapshotRef, fx: &mut Effects) {
+        self.run_at(now, id, snapshot, None, fx);
+    }
+
+    /// Starts the job. Only a one-step commit has a `commit_ts`.
+    pub(super) fn run_at(&mut self, now: MonoTime, id: TaskId, snapshot: SnapshotRef, commit_ts: Option<Ts>, fx: &mut Effects) {
         let task = &self.tasks[&id];
         if let Err(error) = self.shared.rollbacks.check(&task.command) {
             return self.fail(now, id, error, fx);
@@ -193,6 +201,8 @@ impl Scheduler {
         };
         fx.jobs.push(Job {
             is_known_optimistic,
+            checks_breaks: true,
+            commit_ts,
             task: id,
             command: task.command.clone(),
             snapshot,
@@ -453,6 +463,9 @@ impl Scheduler {
         self.remove_wait_edges(id, fx);
         let mut task = self.tasks.remove(&id).expect("the task exists");
         let followers = release_group(&mut task, fx);
+        if task.one_step.take().is_some() {
+            fx.unlocked = Some(task.command.clone());
+        }
         assert!(task.reply.is_none(), "{id:?} ends without a response");
         assert!(!task.lock_wait.is_some_and(|wait| wait.is_queued()), "{id:?} ends in a queue");
         assert!(task.timer.is_none(), "{id:?} ends with a timer set");

@@ -61,16 +61,6 @@ const READ_AHEAD: kv::Error = kv::Error::Busy {
 pub struct CommitTimestampRequest {
     pub task: TaskId,
     pub count: u32,
-    /// The lowest `start_ts` of the batches.
-    pub start_ts: Ts,
-}
-
-/// The response to a [`CommitTimestampRequest`].
-#[derive(Clone, Copy, Debug)]
-pub struct CommitTimestamps {
-    pub first: Ts,
-    /// False if the store has no break in history that prevents a read at the request's `start_ts`.
-    pub checks_breaks: bool,
 }
 
 /// What a leader holds for its group. Its command has the batches of all members.
@@ -127,18 +117,20 @@ impl Scheduler {
         fx.commit_timestamps.push(CommitTimestampRequest {
             task: id,
             count: apply.batches().len() as u32,
-            start_ts: apply.oldest_start_ts(),
         });
     }
 
-    pub(super) fn on_commit_timestamps(&mut self, now: MonoTime, id: TaskId, issued: Option<CommitTimestamps>, fx: &mut Effects) {
+    pub(super) fn on_commit_timestamps(&mut self, now: MonoTime, id: TaskId, issued: Option<Ts>, fx: &mut Effects) {
         let State::Stamping(snapshot) = std::mem::replace(&mut self.task(id).state, State::Snapshot) else {
             panic!("{id:?} is not waiting for commit timestamps");
         };
         if self.has_responded(id) {
             return self.end(now, id, fx);
         }
-        let Some(CommitTimestamps { first, checks_breaks }) = issued else {
+        if self.task(id).one_step.is_some() {
+            return self.on_one_step_timestamp(now, id, snapshot, issued, fx);
+        }
+        let Some(first) = issued else {
             return self.pause_or_fail(now, id, false, NO_TIMESTAMPS, fx);
         };
         let (min_commit_ts, _) = self.group(id).locks.as_ref().expect("locks precede timestamps");
@@ -147,7 +139,7 @@ impl Scheduler {
             return self.pause_or_fail(now, id, false, READ_AHEAD, fx);
         }
         let apply = apply_mut(self.task(id));
-        (apply.first_commit_ts, apply.checks_breaks) = (first, checks_breaks);
+        apply.first_commit_ts = first;
         let last = Ts(first.0 + apply.batches().len() as u64 - 1);
         self.concurrency.raise_max_ts_by_tso(last);
         self.run(now, id, snapshot, fx);

@@ -25,6 +25,8 @@ pub struct Job {
     pub(super) memory: BTreeMap<Key, Lock>,
     pub(super) in_memory_pessimistic: bool,
     pub(super) is_known_optimistic: bool,
+    pub(super) checks_breaks: bool,
+    pub(super) commit_ts: Option<Ts>,
 }
 
 /// A job counts as long if it has more keys, or more bytes of keys and values, than these limits.
@@ -41,8 +43,22 @@ impl Job {
         {
             return true;
         }
+        if self.command.reads().is_some_and(|reads| reads.items() > KEYS_MAX) {
+            return true;
+        }
         let mut keys = self.command.keys();
         keys.next().is_none() || keys.nth(KEYS_MAX - 1).is_some() || self.command.bytes() > BYTES_MAX
+    }
+
+    /// Saves the read of the region's breaks in history, unless one `may_prevent_read` at the command's oldest timestamp. The job
+    /// has its snapshot, so the store knows every break that has changed it.
+    pub fn skip_breaks_unless(&mut self, may_prevent_read: impl FnOnce(Ts) -> bool) {
+        let oldest = match &*self.command {
+            Command::Prewrite(prewrite) => prewrite.start_ts,
+            Command::Apply(apply) => apply.oldest_start_ts(),
+            _ => return,
+        };
+        self.checks_breaks = may_prevent_read(self.command.reads().map_or(oldest, |reads| reads.read_ts.min(oldest)));
     }
 
     /// Runs the action. The only side effect is that an async commit or 1PC adds in-memory locks. Dropping the result removes
@@ -89,7 +105,9 @@ impl Job {
             view::check_key(region, key.encoded()).map_err(|source| Error::Region { proposed: false, source })?;
         }
         let input = Input {
-            snapshot: &*self.snapshot,
+            snapshot: &self.snapshot,
+            checks_breaks: self.checks_breaks,
+            commit_ts: self.commit_ts,
             concurrency: &self.concurrency,
             memory: &self.memory,
             in_memory_pessimistic: self.in_memory_pessimistic,

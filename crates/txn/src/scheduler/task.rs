@@ -11,6 +11,7 @@ use engine::kv::{self, SnapshotRef};
 use super::admission::Ticket;
 use super::group::Group;
 use super::lock_wait::LockWait;
+use super::one_step::OneStep;
 use super::{CommandDetails, MemoryLockSnapshot, Reply, TermAndEpoch};
 use crate::action::Released;
 use crate::command::{Command, Output, Wait};
@@ -32,7 +33,7 @@ pub enum State {
     Snapshot,
     /// Has a snapshot, and waits until `max_ts` is synchronized with the TSO.
     Syncing(SnapshotRef),
-    /// Leads a group of atomic batches. Has a snapshot, and waits for the commit timestamps.
+    /// Leads a group of atomic batches, or commits in one step. Has a snapshot, and waits for the commit timestamps.
     Stamping(SnapshotRef),
     /// Is an atomic batch in another task's group, which holds its latches.
     Following,
@@ -90,6 +91,7 @@ pub struct Task {
     pub lock_wait: Option<LockWait>,
     /// Set while an atomic batch holds its latches.
     pub group: Option<Box<Group>>,
+    pub one_step: Option<Box<OneStep>>,
     /// The task is an atomic batch whose group has failed, and neither leads others nor follows.
     pub runs_alone: bool,
     /// The time of its entry in the scheduler's `timers`.
@@ -117,6 +119,7 @@ impl Task {
             backoff: None,
             lock_wait: None,
             group: None,
+            one_step: None,
             runs_alone: false,
             timer: None,
             stage: (Some(Stage::Latch), now),

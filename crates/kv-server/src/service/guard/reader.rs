@@ -74,6 +74,7 @@ impl Handlers {
                 force_sync_commit: true,
                 resolving_pessimistic_lock: false,
                 verify_is_primary: true,
+                conflicts_after: Ts(0),
             };
             match self.check_status_for_reader(&call, check, rights).await? {
                 Output::Status(TxnStatus::Locked { locked, .. }) => Err(txn::Error::Locked(Box::new(locked)).into()),
@@ -100,7 +101,18 @@ impl Handlers {
         let work = |call: Call| async move {
             let keys = self.txn.keys(&call)?.keys(&request.keys)?;
             let keys = self.secondaries_to_check(&call, keys, start_ts, &rights).await?;
-            wire::secondaries(self.txn.run(&call, Command::CheckSecondaryLocks { keys, start_ts }).await?)
+            wire::secondaries(
+                self.txn
+                    .run(
+                        &call,
+                        Command::CheckSecondaryLocks {
+                            keys,
+                            start_ts,
+                            conflicts_after: Ts(0),
+                        },
+                    )
+                    .await?,
+            )
         };
         self.run_on_leader(context, arrival, work).await
     }
@@ -134,6 +146,8 @@ impl Handlers {
             return Ok(Output::Status(TxnStatus::RolledBack));
         }
         if self.has_ended(call, check.start_ts, Some(&check.primary), &rights).await? {
+            // A false limit would hide a commit record. The transaction has a record by now, at which the search ends.
+            check.conflicts_after = Ts(0);
             return self.txn.run(call, Command::CheckTxnStatus(check)).await;
         }
         // The lock that the reader met may be gone. A lock that is about to expire makes clients repeat their read. After
@@ -178,6 +192,7 @@ impl Handlers {
             force_sync_commit: false,
             resolving_pessimistic_lock: true,
             verify_is_primary: false,
+            conflicts_after: Ts(0),
         };
         let status = self.txn.run(call, Command::CheckTxnStatus(check)).await?;
         Ok(matches!(

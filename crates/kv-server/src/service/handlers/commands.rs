@@ -23,7 +23,20 @@ use crate::service::methods::{Reply, Unary};
 use crate::service::metrics::Timed;
 
 impl Handler for PrewriteRequest {
+    fn clamp_bounds(&mut self, rights: &Rights) {
+        for range in self.ferrite_reads.iter_mut().flat_map(|reads| &mut reads.ranges) {
+            super::scans::clamp(rights, &mut range.start_key, &mut range.end_key, false);
+        }
+    }
+
     fn check(&self, check: &mut Check<'_>) -> Verdict {
+        if let Some(reads) = &self.ferrite_reads {
+            check.keys(Read, reads.keys.iter().chain(reads.guards.iter().map(|guard| &guard.key)))?;
+            reads
+                .ranges
+                .iter()
+                .try_for_each(|range| check.range(Read, &range.start_key, &range.end_key))?;
+        }
         self.secondaries.iter().try_for_each(|key| check.granted(Change, key))?;
         check.mutations(&self.primary_lock, &self.mutations)
     }
@@ -284,6 +297,7 @@ impl Handler for CheckSecondaryLocksRequest {
             Ok(Command::CheckSecondaryLocks {
                 keys: keys.keys(&self.keys)?,
                 start_ts: Ts(self.start_version),
+                conflicts_after: Ts(self.ferrite_conflicts_after),
             })
         };
         handlers.command(context, arrival, command, wire::secondaries).await

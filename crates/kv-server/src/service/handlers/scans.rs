@@ -3,6 +3,7 @@
 //! The storage layer encodes the pairs while it reads them. [`Encoded`] is the form of a request whose response keeps them that
 //! way, which `BatchCommands` uses. A unary call runs the same code, and decodes the pairs into its response.
 
+use base::Ts;
 use bytes::Bytes;
 use net::limits::KEY_BYTES_MAX;
 use net::tenants::Rights;
@@ -96,7 +97,7 @@ impl Handler for Encoded<ScanRequest> {
             end_key,
             sample_step,
             ferrite_need_commit_ts,
-            ..
+            ferrite_changed_since,
         } = self.0;
         let mut options = wire::read_options(context.as_deref(), version);
         if ferrite_need_commit_ts {
@@ -109,6 +110,7 @@ impl Handler for Encoded<ScanRequest> {
             key_only,
             reverse,
             sample_step: sample_step as usize,
+            changed_since: Ts(ferrite_changed_since),
         };
         let work = |call| async move { handlers.txn.scan(&call, scan, options).await };
         handlers.run(context, arrival, work, fill).await
@@ -172,7 +174,7 @@ impl Handler for Encoded<RawScanRequest> {
 }
 
 /// A reverse scan starts at its upper bound. If that is open, Ferrite's client sends a bound above every valid key.
-fn clamp(rights: &Rights, start: &mut Bytes, end: &mut Bytes, is_reverse: bool) {
+pub(super) fn clamp(rights: &Rights, start: &mut Bytes, end: &mut Bytes, is_reverse: bool) {
     let (lower, upper) = if is_reverse { (end, start) } else { (start, end) };
     let is_above_all = upper.len() > KEY_BYTES_MAX && upper.iter().all(|byte| *byte == u8::MAX);
     let mut clamped = if is_above_all { Bytes::new() } else { upper.clone() };

@@ -163,6 +163,7 @@ fn requests(context: &Context, key: &Bytes, end: &Bytes) -> Vec<Request> {
             context: context.clone(),
             keys: keys.clone(),
             start_version: 10,
+            ..Default::default()
         }),
         Request::ScanLock(ScanLockRequest {
             context: context.clone(),

@@ -185,6 +185,8 @@ impl Transaction {
             generation: self.generation,
             txn_source: 0,
             is_retry,
+            reads: None,
+            conflicts_after: Ts(0),
         }
     }
 

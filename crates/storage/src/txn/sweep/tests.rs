@@ -147,6 +147,7 @@ async fn every_read_reports_the_expiry_and_obeys_it() {
             key_only: true,
             reverse: false,
             sample_step: 0,
+            changed_since: Ts(0),
         };
         let scanned = store.txn.scan(&call(), scan, options()).await.unwrap().decode();
         let got = store

@@ -95,6 +95,7 @@ fn try_key_error(error: txn::Error, text: String) -> txn::Result<KeyError> {
         E::Committed { .. } => wire_error.abort = format!("Committed: {text}"),
         E::Invalid { .. } | E::TsTooLarge { .. } => wire_error.abort = text,
         E::BelowSafePoint { .. } => wire_error.abort = ErrorCode::BelowSafePoint.attach(text),
+        E::BrokenHistory { .. } => wire_error.abort = ErrorCode::BrokenHistory.attach(text),
         E::Engine(_) | E::Corrupt { .. } => return Err(error),
         E::Region { .. } => unreachable!("a region error is not a key error"),
     }

@@ -68,6 +68,7 @@ fn all_commands(commit_ts: u64) -> Vec<Command> {
             Command::CheckSecondaryLocks {
                 keys: keys.clone(),
                 start_ts,
+                conflicts_after: Ts(0),
             },
             Command::ResolveLock(ResolveLock::Lite {
                 start_ts,

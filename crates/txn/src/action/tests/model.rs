@@ -458,6 +458,7 @@ impl Pair {
                 let check = Command::CheckSecondaryLocks {
                     keys: super::keys(&users),
                     start_ts: Ts(start_ts),
+                    conflicts_after: Ts(0),
                 };
                 (self.model.secondaries(&chosen, start_ts), answer(self.store.run(check)))
             }

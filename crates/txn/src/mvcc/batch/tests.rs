@@ -101,8 +101,7 @@ proptest! {
             isolation: *[Isolation::ReadCommitted, Isolation::ReadCommittedCheckTs].get(isolation).unwrap_or(&Isolation::Snapshot),
             bypass_locks: [Ts(10)].into(),
             access_locks: [Ts(11), Ts(12)].into(),
-            cutoff: cutoff(ts),
-        };
+            cutoff: cutoff(ts), history_ts: None };
         let scan = Scan { reverse, key_only };
         let (expected_rows, expected_outcome) = expected(&snapshot, &ranges, scan, &options);
 

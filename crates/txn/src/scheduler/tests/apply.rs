@@ -77,6 +77,7 @@ fn settle(driver: &mut Driver, primary: &str, start_ts: u64) -> Output {
         force_sync_commit: false,
         resolving_pessimistic_lock: false,
         verify_is_primary: true,
+        conflicts_after: Ts(0),
     }))
 }
 
@@ -160,10 +161,7 @@ fn a_batch_from_before_the_safe_point_or_a_break_gets_no_result() {
     driver.kv.engine().write(changes).expect("memory accepts it");
     let old = batch(10, &[], &[add("n", 1)]);
     let call = driver.submit(old.clone());
-    let task = driver.commit_timestamps.pop_front().expect("a request").task;
-    let (first, checks_breaks) = (Ts(20), true);
-    let issued = Some(CommitTimestamps { first, checks_breaks });
-    driver.step(Event::CommitTimestamps { task, issued });
+    driver.issue(20);
     let (cause, at) = (Cause::RangeDeletion, Ts(15));
     assert_eq!(verdict(driver.response(call)), Verdict::Unknown { cause, at });
 
@@ -273,6 +271,7 @@ fn a_contended_secondary_does_not_end_a_batch_whose_counter_has_newer_records() 
         force_sync_commit: false,
         resolving_pessimistic_lock: false,
         verify_is_primary: true,
+        conflicts_after: Ts(0),
     }));
     assert!(matches!(status, Err(Error::TxnNotFound { .. })), "{status:?}");
 }

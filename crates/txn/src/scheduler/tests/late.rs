@@ -150,6 +150,7 @@ fn a_status_check_does_not_wait_for_a_primary_that_lost_a_conflict() {
         force_sync_commit: false,
         resolving_pessimistic_lock: false,
         verify_is_primary: true,
+        conflicts_after: Ts(0),
     }));
     assert_eq!(status, Output::Status(TxnStatus::NotExistRolledBack));
 }

@@ -141,6 +141,7 @@ fn run(engine: &dyn Engine, events: Vec<Event>) {
                     bypass_locks: [Ts(10)].into(),
                     access_locks: [Ts(11)].into(),
                     cutoff: cutoff(ts),
+                    history_ts: None,
                 };
                 let snapshot = snapshots.get(kept).cloned().unwrap_or_else(|| view(engine));
                 assert_agrees_with_gets(snapshot, numbers, reverse, options);
