@@ -179,9 +179,9 @@ fn commit<R>(_: &R) -> Effect {
     Effect::Commit
 }
 
-/// A prewrite can be the commit point only in 1PC and async commit.
+/// A prewrite can be the commit point only in 1PC, async commit and a one-step commit.
 fn prewrite(request: &kvrpcpb::PrewriteRequest) -> Effect {
-    if request.try_one_pc || request.use_async_commit {
+    if request.try_one_pc || request.use_async_commit || request.ferrite_reads.is_some() {
         Effect::Commit
     } else {
         Effect::Read

@@ -116,6 +116,8 @@ const APPS: &[&str] = &[
     "guard_failed",
     "read_invalidated",
     "pushes_stopped",
+    "committed_in_one_step",
+    "revalidated_by_changes",
     "batches_grouped",
 ];
 

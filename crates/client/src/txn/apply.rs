@@ -18,6 +18,7 @@ use base::{ClusterLevel, Ts};
 use self::after_reads::EarlierReads;
 use self::batch::Batch;
 pub use self::batch::{Check, Mutation};
+pub(super) use self::in_store::wire_check;
 use self::reserved::Starts;
 use super::{Entry, Isolation, TxnClient};
 use crate::call::Call;

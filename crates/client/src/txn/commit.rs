@@ -10,8 +10,9 @@
 //! | 2PC | The primary's commit record is written | From PD, after all prewrites |
 //! | Async commit | The last prewrite succeeds | The highest `min_commit_ts` of all locks |
 //! | 1PC | The only prewrite succeeds, and writes commit records | Chosen by the store |
+//! | One step | The same, after the store has validated the reads | From PD, by the store |
 //!
-//! A store may decline 1PC or async commit, and the client then falls back ([`Plan::next`]). The remaining locks are committed in
+//! A store may decline the last three, and the client then falls back ([`Plan::next`]). The remaining locks are committed in
 //! the background. After a failure, the client rolls back only if the commit point was certainly not reached. Otherwise it
 //! returns [`Error::Undetermined`] and leaves the locks to `outcome` or `resolve`.
 //!
@@ -38,15 +39,18 @@ use super::key_error::{KeyFailure, check, locked, yielded};
 use super::plan::{Next, Plan, Step};
 use super::resolve::Purpose;
 use super::txn_status::TxnOutcome;
-use crate::Error;
+use super::validate::Validated;
 use crate::call::Call;
 use crate::error::CommitToken;
 use crate::injected_bugs::{self, Bug};
 use crate::retry::Cause;
 use crate::route::{PART_BYTES_MAX, PART_ITEMS_MAX};
+use crate::{Error, ErrorCode};
 
 /// A validated commit that was pushed this often makes readers wait, so that they cannot starve it.
 const PUSHES_MAX: u32 = 2;
+/// Readers wait only for a few seconds. The commit fails after this many validations that took longer.
+const STOPS_MAX: u32 = 3;
 
 /// What a prewrite has learned besides its result.
 #[derive(Default)]
@@ -55,6 +59,8 @@ struct Findings {
     winner: Option<LockInfo>,
     /// The last timestamp at which all values that the transaction relies on are alive, and the key that expires first.
     expiry: Option<(Ts, Bytes)>,
+    /// The store has rejected the only request of an optimistic one-step commit, so there is nothing to roll back.
+    has_no_locks: bool,
 }
 
 /// The failure of a commit.
@@ -106,9 +112,19 @@ pub(crate) async fn commit(core: Arc<Core>, plan: Plan, begun: MonoTime, mut cal
     let mut findings = Findings::default();
     let decide = async {
         match core.prewrite(&plan, ttl, &heartbeat, &mut findings, &mut call).await {
-            Ok(Next::CommitPrimary) => Box::pin(core.commit_primary(&plan, findings.expiry.take(), &mut call)).await,
+            Ok(Next::CommitPrimary) => {
+                // A lost one-step commit may have succeeded before a split. Its own writes can then fail the validation.
+                let is_in_doubt = plan.is_one_step() && call.is_undetermined();
+                let committed = Box::pin(core.commit_primary(&plan, findings.expiry.take(), &mut call)).await;
+                committed.map_err(|error| if is_in_doubt { call.failed(error) } else { error })
+            }
             Ok(Next::Committed(ts)) => Ok((ts, plan.keys().cloned().collect())),
-            Ok(Next::Done(ts)) => Ok((ts, Vec::new())),
+            Ok(Next::Done(ts)) => {
+                if plan.is_one_step() {
+                    runtime::reach("committed_in_one_step");
+                }
+                Ok((ts, Vec::new()))
+            }
             Err(error) => Err(error),
         }
     };
@@ -135,7 +151,7 @@ pub(crate) async fn commit(core: Arc<Core>, plan: Plan, begun: MonoTime, mut cal
                 let (token, keys) = (core.token(plan.start_ts, plan.primary.clone()), keys.clone());
                 Box::new(Doubt { token, keys })
             });
-            if !is_undetermined {
+            if !is_undetermined && !findings.has_no_locks {
                 Box::pin(core.roll_back_later(plan.start_ts, keys, call.left())).await;
             }
             // An immediate retry of the transaction would hit the same lock.
@@ -186,7 +202,11 @@ impl Core {
                 for error in response.errors.drain(..) {
                     match KeyFailure::of(error) {
                         KeyFailure::Locked(lock) => locks.push(*lock),
-                        failure => return self.on_key_failure(plan, call, failure),
+                        failure => {
+                            findings.has_no_locks =
+                                plan.is_one_step() && !plan.for_update_ts.is_some() && steps.len() == plan.steps.len();
+                            return self.on_key_failure(plan, call, failure);
+                        }
                     }
                 }
                 again.extend(steps);
@@ -224,7 +244,7 @@ impl Core {
     ) -> Result<Ts, Error> {
         let (ttl, mut findings) = (LockTtl::new(begun, plan.parts()), Findings::default());
         self.prewrite(plan, ttl, &CommitHeartbeat::new(), &mut findings, call).await?;
-        Ok(findings.expiry.map_or(Ts::MAX, |(limit, _)| limit))
+        Ok(findings.expiry.map_or(Ts::MAX, |(limit, _)| limit).min(plan.commit_ts_limit))
     }
 
     /// Waits until a lock is released or the deadline passes. The caller no longer needs its own locks.
@@ -268,8 +288,10 @@ impl Core {
         if plan.keys().next().is_none() {
             return Ok((plan.commit_ts_min, Vec::new()));
         }
-        let mut pushes = 0;
-        let mut commit_ts = self.take_commit_ts(plan, expiry.as_ref(), pushes, call).await?;
+        let (mut pushes, mut validated) = (0, Validated::default());
+        let mut commit_ts = self
+            .take_commit_ts(plan, expiry.as_ref(), pushes, &mut validated, call)
+            .await?;
         let boundary = self.router.form.boundary(&plan.primary);
         loop {
             let region = self.router.region(call, &boundary).await?;
@@ -298,7 +320,9 @@ impl Core {
                 // A reader has pushed `min_commit_ts` forward.
                 Err(KeyFailure::CommitTsExpired) => {
                     pushes += 1;
-                    commit_ts = self.take_commit_ts(plan, expiry.as_ref(), pushes, call).await?;
+                    commit_ts = self
+                        .take_commit_ts(plan, expiry.as_ref(), pushes, &mut validated, call)
+                        .await?;
                 }
                 Err(failure) => return Err(failure.into_error(plan.start_ts, &self.router.form)),
             }
@@ -311,9 +335,17 @@ impl Core {
         plan: &Plan,
         expiry: Option<&(Ts, Bytes)>,
         pushes: u32,
+        validated: &mut Validated,
         call: &mut Call,
     ) -> Result<Ts, Error> {
         let is_skipped = plan.validation.is_empty() || (pushes > 0 && injected_bugs::on(Bug::PushedCommitNotValidated));
+        if !is_skipped && pushes >= PUSHES_MAX + STOPS_MAX {
+            let text = "validating its reads takes longer than the readers of its writes can wait: read less, or from a snapshot";
+            return Err(Error::Aborted {
+                start_ts: plan.start_ts,
+                message: ErrorCode::Conflict.attach(text),
+            });
+        }
         if !is_skipped && pushes >= PUSHES_MAX {
             Box::pin(self.stop_pushes(call, &plan.primary, plan.start_ts)).await?;
         }
@@ -331,8 +363,8 @@ impl Core {
             return Err(self.stale_read(plan.start_ts, key, commit_ts));
         }
         if !is_skipped {
-            Box::pin(self.validate(call, &plan.validation, plan.start_ts, commit_ts)).await?;
-            if plan.validation.is_paged() && pushes <= PUSHES_MAX {
+            Box::pin(self.validate_after(call, &plan.validation, validated, plan.start_ts, commit_ts)).await?;
+            if plan.validation.is_paged() {
                 call.renew();
             }
         }

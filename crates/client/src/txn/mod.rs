@@ -3,7 +3,7 @@
 //! A [`Transaction`] reads through its [`Snapshot`], keeps writes in `buffer` and, if pessimistic, takes `locks`. At commit it
 //! becomes a `plan`, which `commit` executes. `resolve` handles other transactions' locks according to their `txn_status`.
 //! `losses` prevents the commit after a lost write. `buffer`, `losses`, `plan`, `key_error` and `txn_status` perform no I/O.
-//! `reads` notes what the commit depends on, and `validate` checks that at the commit timestamp.
+//! `reads` notes what the commit depends on, and `validate` checks that at the commit timestamp, or the store does (`one_step`).
 //! `run` repeats a transaction until it commits, and settles an unknown commit with `outcome`. `apply` runs conditional batches.
 //! Runs that conflict take `turns`, and then lock keys in `advance`.
 //!
@@ -30,6 +30,7 @@ mod level;
 mod locks;
 mod losses;
 mod merge;
+mod one_step;
 mod options;
 mod outbox;
 mod outcome;

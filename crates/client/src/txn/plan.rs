@@ -17,7 +17,7 @@ const ASYNC_KEY_BYTES_MAX: usize = 4096;
 /// its locks, which requires a primary lock that does not use async commit.
 const LARGE_PARTS: usize = 4;
 /// How far ahead of the current time an async commit or 1PC may commit.
-const COMMIT_WINDOW_MS: u64 = 2000;
+const COMMIT_WINDOW: Duration = Duration::from_secs(2);
 
 #[derive(Clone, Debug)]
 pub(crate) struct Plan {
@@ -38,7 +38,9 @@ pub(crate) struct Plan {
     /// The `for_update_ts` that each fair lock must still have.
     pub fair_locks: BTreeMap<Bytes, Ts>,
     pub allow_almost_full: bool,
-    /// Unless it is empty, the commit uses 2PC.
+    /// It never commits a key after another transaction has committed that key above this timestamp.
+    pub conflicts_after: Ts,
+    /// Unless it is empty, the commit takes one step or uses 2PC.
     pub validation: Validation,
 }
 
@@ -112,6 +114,7 @@ impl Plan {
             commit_ts_min: Ts(start_ts.max(for_update_ts).0 + 1),
             fair_locks: BTreeMap::new(),
             allow_almost_full: false,
+            conflicts_after: start_ts.max(for_update_ts),
             validation: Validation::default(),
         })
     }
@@ -119,8 +122,18 @@ impl Plan {
     /// The bound above which async commit and 1PC fall back to 2PC, for a transaction that started `age` ago. A store computes a
     /// greater commit timestamp only after a read from the future, and later snapshots would miss such a commit.
     pub fn default_commit_ts_max(&self, age: Duration) -> Ts {
+        self.ts_after(age, COMMIT_WINDOW)
+    }
+
+    /// Estimates the timestamp after `wait`, in a transaction that started `age` ago.
+    pub fn ts_after(&self, age: Duration, wait: Duration) -> Ts {
         let now_ms = self.start_ts.physical_ms() + age.as_millis() as u64;
-        Ts::compose(now_ms.max(self.commit_ts_min.physical_ms()) + COMMIT_WINDOW_MS, 0)
+        Ts::compose(now_ms.max(self.commit_ts_min.physical_ms()) + wait.as_millis() as u64, 0)
+    }
+
+    /// Returns true if the store is asked to validate and commit.
+    pub fn is_one_step(&self) -> bool {
+        self.one_phase && !self.validation.is_empty()
     }
 
     /// Sets the bound of async commit and 1PC, where zero is none, and the limit of all protocols.
@@ -143,7 +156,7 @@ impl Plan {
             "the primary lock must be able to list every key"
         );
         assert!(
-            self.validation.is_empty() || !(self.async_commit || self.one_phase),
+            self.validation.is_empty() || !self.async_commit,
             "validation must precede the commit point"
         );
         debug_assert!(
@@ -185,6 +198,10 @@ impl Plan {
 
     /// Returns true if the transaction must abort rather than wait for `holder`. `holds` is true if it has prewritten keys.
     pub fn must_yield_to(&self, holder: &kvrpcpb::LockInfo, holds: bool) -> bool {
+        // A one-step commit that waits for a read has only pessimistic locks, to which the holder yields.
+        if self.is_one_step() && !holds && !self.locks(&holder.key) {
+            return false;
+        }
         // Locks that were taken in advance do not cover every key, so such a transaction can wait in a prewrite too.
         let is_all_locked = self
             .steps
@@ -205,6 +222,8 @@ impl Plan {
 
     /// Builds the prewrite request for a subset of the steps.
     pub fn prewrite(&self, steps: &[Step], ttl_ms: u64) -> kvrpcpb::PrewriteRequest {
+        // 1PC and a one-step commit require that one request contains all keys.
+        let is_whole = steps.len() == self.steps.len();
         let holds_primary = steps.iter().any(|step| step.mutation.key == self.primary);
         let secondaries = || self.keys().filter(|key| **key != self.primary).cloned().collect();
         let pessimistic_actions = if self.for_update_ts.is_some() {
@@ -240,8 +259,14 @@ impl Plan {
             } else {
                 Vec::new()
             },
-            // 1PC requires that one request contains all keys.
-            try_one_pc: self.one_phase && steps.len() == self.steps.len(),
+            try_one_pc: is_whole && self.one_phase && self.validation.is_empty(),
+            ferrite_reads: (is_whole && self.is_one_step()).then(|| Box::new(self.validation.to_wire())),
+            // If all keys are locked at once, each ends with a record at which a search stops.
+            ferrite_conflicts_after: if is_whole && holds_primary {
+                0
+            } else {
+                self.conflicts_after.0
+            },
             ..Default::default()
         }
     }

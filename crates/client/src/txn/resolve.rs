@@ -183,6 +183,12 @@ impl Core {
             force_sync_commit: force_sync,
             resolving_pessimistic_lock: is_pessimistic(lock),
             verify_is_primary: true,
+            // A pessimistic lock is released whatever the outcome, so a missed record does no harm.
+            ferrite_conflicts_after: if is_pessimistic(lock) {
+                lock.lock_for_update_ts
+            } else {
+                lock.ferrite_conflicts_after
+            },
             ..Default::default()
         };
         let mut response = self.router.single(call, &lock.primary_lock, request).await?;
@@ -198,6 +204,7 @@ impl Core {
         let make = |keys: &[Bytes]| kvrpcpb::CheckSecondaryLocksRequest {
             keys: keys.to_vec(),
             start_version: primary.lock_version,
+            ferrite_conflicts_after: primary.ferrite_conflicts_after,
             ..Default::default()
         };
         let asked = self

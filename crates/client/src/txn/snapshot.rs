@@ -35,6 +35,10 @@ pub struct Snapshot {
     needs_commit_ts: bool,
     /// The transaction whose commit these reads validate. They bypass its locks, and push no other transaction.
     validated: Option<Ts>,
+    /// Unless this is zero, reads also fail after a break in history since then.
+    history_ts: Ts,
+    /// Unless this is zero, scans return nothing, and fail with a write conflict if their range has changed since then.
+    changed_since: Ts,
     /// Transactions whose locks reads bypass, because they will commit later. At [`Ts::MAX`], this holds for one call only.
     passed: Arc<Mutex<BTreeSet<u64>>>,
 }
@@ -51,6 +55,8 @@ impl Snapshot {
             from: ReadFrom::Leader,
             needs_commit_ts: false,
             validated: None,
+            history_ts: Ts(0),
+            changed_since: Ts(0),
             passed: Arc::default(),
         }
     }
@@ -177,6 +183,18 @@ impl Snapshot {
         self
     }
 
+    pub(super) fn with_history_since(self, history_ts: Ts) -> Snapshot {
+        Snapshot { history_ts, ..self }
+    }
+
+    /// It requires cluster level 6.
+    pub(super) fn rejecting_changes_since(&self, changed_since: Ts) -> Snapshot {
+        Snapshot {
+            changed_since,
+            ..self.clone()
+        }
+    }
+
     pub(super) fn router(&self) -> &Router {
         &self.core.router
     }
@@ -192,6 +210,7 @@ impl Snapshot {
     fn context(&self) -> kvrpcpb::Context {
         kvrpcpb::Context {
             resolved_locks: self.passed.lock().iter().copied().collect(),
+            ferrite_history_ts: self.history_ts.0,
             ..self.from.context()
         }
     }
@@ -200,7 +219,7 @@ impl Snapshot {
     fn lock(&self, error: kvrpcpb::KeyError) -> Result<LockInfo, Error> {
         match KeyFailure::of(error) {
             KeyFailure::Locked(lock) => Ok(*lock),
-            failure => Err(failure.into_error(self.ts, &self.core.router.form)),
+            failure => Err(failure.into_error(self.validated.unwrap_or(self.ts), &self.core.router.form)),
         }
     }
 
@@ -252,6 +271,7 @@ impl Snapshot {
                 key_only: page.options.keys_only,
                 reverse: page.options.reverse,
                 ferrite_need_commit_ts: self.needs_commit_ts,
+                ferrite_changed_since: self.changed_since.0,
                 ..Default::default()
             };
             let Some((part, mut response)) = cursor.ask(router, call, make).await? else {

@@ -125,11 +125,6 @@ fn read_set(reads: wire::ReadSet, request: &wire::PrewriteRequest, keys: Keys) -
             "a prewrite with a read set needs a mutation, and cannot ask for 1PC or async commit",
         ));
     }
-    if reads.read_ts > request.start_version.max(request.for_update_ts) {
-        return Err(invalid(
-            "the timestamp of a read set must not be after those of its transaction",
-        ));
-    }
     if reads.keys.len() + reads.ranges.len() + reads.guards.len() > txn::read_set::ITEMS_MAX {
         return Err(invalid("a read set may have at most 1024 keys, ranges and guards"));
     }

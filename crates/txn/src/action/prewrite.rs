@@ -526,7 +526,8 @@ impl Action<'_> {
         let Some(reads) = &prewrite.reads else {
             return Ok(self.compute_commit_ts(prewrite, plan, async_commit));
         };
-        let is_allowed = |ts: &Ts| *ts >= self.lowest_commit_ts(prewrite, plan) && !self.is_too_late(prewrite, *ts);
+        let is_allowed =
+            |ts: &Ts| *ts > reads.read_ts && *ts >= self.lowest_commit_ts(prewrite, plan) && !self.is_too_late(prewrite, *ts);
         let Some(commit_ts) = self.input.commit_ts.filter(is_allowed) else {
             return Ok(None);
         };

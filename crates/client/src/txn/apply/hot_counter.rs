@@ -10,13 +10,15 @@
 //!
 //! **Why it is safe.** The store gets the commit timestamp from PD after all prewrites, as the client of a 2PC would. The far
 //! keys are locked by then, and the request bounds the timestamp by their expiries. A resolver that finds no record on the counter
-//! waits until the lock expires. It then writes a rollback record, which rejects the near part.
+//! waits until the lock expires. It then writes a rollback record, which rejects the near part. The request also has a deadline
+//! for its timestamp, which the locks repeat, so the resolver need not search the counter's later versions.
 //!
 //! A batch that locks the counter makes the others fail and do the same. So a conflict on another key only makes the next attempt
 //! queue for the far keys. No attempt waits for a near key, because the deadlock detector would not see that wait.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 
 use base::{MonoTime, Ts, runtime};
 use bytes::Bytes;
@@ -43,6 +45,18 @@ use crate::{AbortKind, Error, Hint};
 const SETBACKS_MAX: usize = 8;
 /// It keeps this many timestamps of a commit token for that.
 const LOCKING_ATTEMPTS: u64 = 3;
+/// How long the first attempt has for its commit, besides a multiple of the time that its reads took. Each setback doubles it.
+const COMMIT_WINDOW: Duration = Duration::from_millis(500);
+
+/// The parts of a batch in one attempt.
+#[derive(Clone, Copy)]
+struct Attempt<'a> {
+    near: &'a Part,
+    far: &'a Part,
+    /// It waits for pessimistic locks on the far keys before it reads.
+    queues: bool,
+    commit_window: Duration,
+}
 
 /// Some checks and mutations of a batch, with their positions in it.
 struct Part {
@@ -89,10 +103,13 @@ impl TxnClient {
                 ..TxnOptions::two_phase()
             });
             starts.assign(&mut txn)?;
-            match self
-                .attempt(call, txn, batch, &near, &far, queues && !far_keys.is_empty())
-                .await
-            {
+            let attempt = Attempt {
+                near: &near,
+                far: &far,
+                queues: queues && !far_keys.is_empty(),
+                commit_window: COMMIT_WINDOW * (1 << setbacks.len()),
+            };
+            match self.attempt(call, txn, batch, attempt).await {
                 Ok(Sent::Response(response)) => return core.applied(batch, response).map(Some),
                 Ok(Sent::Locked(lock)) if lock.key != counter => _ = contended.insert(lock.key),
                 Ok(Sent::Locked(lock)) if !far_keys.is_empty() => {
@@ -127,16 +144,9 @@ impl TxnClient {
         Ok(None)
     }
 
-    /// Responds as a store with all keys would. With `queues`, it waits for pessimistic locks on the far keys before it reads.
-    async fn attempt(
-        &self,
-        call: &mut Call,
-        mut txn: Transaction,
-        batch: &Batch,
-        near: &Part,
-        far: &Part,
-        queues: bool,
-    ) -> Result<Sent, Error> {
+    /// Responds as a store with all keys would.
+    async fn attempt(&self, call: &mut Call, mut txn: Transaction, batch: &Batch, attempt: Attempt<'_>) -> Result<Sent, Error> {
+        let (Attempt { near, far, queues, .. }, started) = (attempt, runtime::now());
         runtime::reach("batch_with_hot_counter");
         txn.delegate_commit(self.core.router.form.wire(near.batch.mutations[0].key.clone()));
         if queues {
@@ -157,7 +167,12 @@ impl TxnClient {
         let checked = Vec::from_iter(far.batch.only_checked().iter().map(|check| check.key.clone()));
         txn.lock_keys(checked).await?;
         let (plan, begun) = txn.into_plan(call).await?;
-        let plan = plan.expect("the transaction has a primary key");
+        let mut plan = plan.expect("the transaction has a primary key");
+        if !plan.steps.is_empty() {
+            let now = runtime::now();
+            plan.commit_ts_limit = plan.ts_after(now.since(begun), attempt.commit_window + now.since(started) * 4);
+            plan.conflicts_after = plan.commit_ts_limit;
+        }
         let commit = commit(self.core.clone(), plan, begun, near.batch.clone(), self.call());
         Ok(match SpawnOnDrop::new(commit).await? {
             Sent::Response(response) => Sent::Response(of_whole_batch(response, near, far, counters)),

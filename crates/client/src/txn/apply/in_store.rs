@@ -282,7 +282,11 @@ fn check_failed(check: &Check, failure: ApplyFailure) -> Applied {
 /// Returns the request without its timestamps, and the lowest and the highest key as region boundaries.
 pub(super) fn request_of(form: &KeyForm, batch: &Batch) -> (ApplyRequest, [Bytes; 2]) {
     let request = ApplyRequest {
-        checks: batch.checks.iter().map(|check| wire_check(form, check)).collect(),
+        checks: batch
+            .checks
+            .iter()
+            .map(|check| wire_check(form.wire(check.key.clone()), &check.condition))
+            .collect(),
         mutations: batch.mutations.iter().map(|mutation| wire_mutation(form, mutation)).collect(),
         ..Default::default()
     };
@@ -294,8 +298,8 @@ pub(super) fn request_of(form: &KeyForm, batch: &Batch) -> (ApplyRequest, [Bytes
     (request, bounds)
 }
 
-fn wire_check(form: &KeyForm, check: &Check) -> ApplyCheck {
-    let (kind, value, commit_ts, bound) = match &check.condition {
+pub(in crate::txn) fn wire_check(key: Bytes, condition: &Condition) -> ApplyCheck {
+    let (kind, value, commit_ts, bound) = match condition {
         Condition::Exists => (apply_check::Kind::Exists, Bytes::new(), 0, 0),
         Condition::Absent => (apply_check::Kind::Absent, Bytes::new(), 0, 0),
         Condition::Value(value) => (apply_check::Kind::Value, value.clone(), 0, 0),
@@ -305,7 +309,7 @@ fn wire_check(form: &KeyForm, check: &Check) -> ApplyCheck {
     };
     ApplyCheck {
         kind: kind.into(),
-        key: form.wire(check.key.clone()),
+        key,
         value,
         commit_ts,
         bound,

@@ -49,9 +49,11 @@ impl Transaction {
         }
         let Some(mut plan) = plan else { return Ok(None) };
         plan.async_commit = self.options.async_commit && validation.is_empty() && plan.may_commit_async();
-        plan.one_phase = self.options.one_phase && validation.is_empty();
         plan.validation = validation;
-        if (plan.async_commit || plan.one_phase) && !is_fresh && !self.options.causal {
+        plan.one_phase =
+            self.options.one_phase && (plan.validation.is_empty() || Box::pin(self.core.fits_one_step(&mut call, &plan)).await?);
+        // In a one-step commit, the store takes the timestamp from PD.
+        if (plan.async_commit || plan.one_phase) && !plan.is_one_step() && !is_fresh && !self.options.causal {
             plan.commit_ts_min = Ts(self.core.router.pd.timestamp_within(&mut call).await?.0 + 1);
         }
         let age = runtime::now().since(begun);
