@@ -332,6 +332,10 @@ mod tests {
                 stops_pushes: true,
                 ..put()
             },
+            Lock {
+                conflicts_after: Ts(6),
+                ..put()
+            },
         ];
         let golden = crate::golden::lines(include_str!("../golden/locks.hex"));
         assert_eq!(golden, locks.each_ref().map(Lock::encode));

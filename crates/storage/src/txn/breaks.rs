@@ -91,3 +91,48 @@ async fn read_state(call: &Call, view: SnapshotRef) -> Result<FeedState> {
 fn ranges_of(ranges: Vec<KeyRange>) -> Vec<Range> {
     Vec::from_iter(ranges.into_iter().map(|range| Range::from(range.start_key..range.end_key)))
 }
+
+#[cfg(test)]
+mod tests {
+    use std::pin::pin;
+    use std::sync::Arc;
+
+    use bytes::Bytes;
+    use txn::mvcc::ReadOptions;
+
+    use super::*;
+    use crate::inbox::Inbox;
+    use crate::stamps::Stamper;
+    use crate::txn::fixture::{Store, commit, put};
+    use crate::txn::tests::call;
+
+    #[tokio::test]
+    async fn a_read_above_a_range_deletion_in_flight_waits_for_it() {
+        let (store, call) = (Store::start(Default::default()).await, call(Duration::from_secs(20)));
+        let (txn, start_ts) = (&store.txn, store.timestamp());
+        let (kv, timestamps, concurrency) = (txn.kv.clone(), txn.timestamps.clone(), txn.concurrency.clone());
+        txn.set_stamper(Arc::new(Stamper::new(
+            Arc::default(),
+            kv,
+            timestamps,
+            concurrency,
+            Arc::new(Inbox::new(0)),
+        )));
+        txn.run(&call, Command::Prewrite(put("k", "v", start_ts))).await.unwrap();
+        txn.run(&call, commit("k", start_ts, store.timestamp())).await.unwrap();
+        store.kv.hold_writes();
+        let (start, end, notify_only) = (Bytes::new(), Bytes::new(), false);
+        let read = async {
+            while store.kv.held_writes() == 0 {
+                tokio::task::yield_now().await;
+            }
+            let mut get = pin!(txn.get(&call, "k".into(), ReadOptions::snapshot(store.timestamp())));
+            assert!(runtime::timeout(3 * BREAK_POLL_INTERVAL, &mut get).await.is_err());
+            store.kv.release_write();
+            get.await
+        };
+        let (_, found) = tokio::try_join!(txn.run(&call, Command::DeleteRange { start, end, notify_only }), read).unwrap();
+        assert_eq!(found, None);
+        assert!(!txn.shell.is_deleting_range());
+    }
+}

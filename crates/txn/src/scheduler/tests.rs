@@ -4,6 +4,7 @@ mod apply;
 mod flow;
 mod groups;
 mod late;
+mod one_step;
 mod shared;
 mod stripes;
 mod waiting;

@@ -37,6 +37,8 @@ pub struct Mvcc {
     pub commits: Vec<(Vec<Bytes>, bool)>,
     /// Makes every async commit and 1PC fall back to 2PC.
     pub falls_back: bool,
+    /// Commits a prewrite with a read set in one step, without validating. Otherwise it ignores the reads, as release 0.5.0 does.
+    pub accepts_reads: bool,
     /// Makes every batch get fail, as after a break in history.
     pub has_break: bool,
     /// Answers the status check of a missing transaction as for a tenant that may only read.
@@ -256,7 +258,7 @@ impl Mvcc {
         let min_commit_ts = done_before.unwrap_or(floor.max(request.min_commit_ts));
         let too_late = request.max_commit_ts != 0 && min_commit_ts > request.max_commit_ts;
         let ordinary = self.falls_back || too_late;
-        if request.try_one_pc && !ordinary {
+        if (request.try_one_pc || (self.accepts_reads && request.ferrite_reads.is_some())) && !ordinary {
             for mutation in request
                 .mutations
                 .iter()

@@ -1,10 +1,11 @@
 //! What a commit depends on: expiries, guards and serializable reads. The simulator covers them under faults.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use client::{
-    AbortKind, Applied, Check, ClientOptions, Error, Isolation, Mutation, RunOptions, RunStep, ScanOptions, Transaction,
-    TxnClient, TxnOptions,
+    AbortKind, Applied, Check, ClientOptions, Error, Hint, Isolation, Mutation, RequestOutcome, RunOptions, RunStep, ScanOptions,
+    Transaction, TxnClient, TxnOptions,
 };
 use futures::TryStreamExt;
 use test_cluster::{Cluster, TIMEOUT};
@@ -18,14 +19,98 @@ async fn a_commit_fails_if_what_it_depends_on_has_changed() {
     };
     let client = &TxnClient::connect(&cluster.endpoints(), options).await.unwrap();
     assert_eq!(client.get_entry("a").await.unwrap(), None);
-    client.pd().split_regions(vec![client.border("m")]).await.unwrap();
-    let without_timers = async {
+    check_round_trips(client).await;
+    let without_timers = async || {
         for options in [TxnOptions::default(), TxnOptions::pessimistic()] {
             check_serializable_reads(client, &options).await;
             check_guards(client, &options).await;
+            check_renewals(client, &options).await;
         }
     };
-    tokio::join!(without_timers, check_expiries(client), check_automatic_locks(client));
+    // In one region the store validates, and across regions the client does.
+    without_timers().await;
+    client.pd().split_regions(vec![client.border("m")]).await.unwrap();
+    tokio::join!(without_timers(), check_expiries(client), check_automatic_locks(client));
+    check_restore(&cluster, client).await;
+}
+
+/// The store adds one request to PD and one round of Raft, which the tests of its scheduler count. That makes five.
+async fn check_round_trips(client: &TxnClient) {
+    let client = client.with_isolation(Isolation::Serializable);
+    let requests = || {
+        let commands = client.metrics().commands.into_iter().filter(|of| of.command != "pd");
+        BTreeMap::from_iter(commands.map(|of| (of.command, of.count(RequestOutcome::Ok))))
+    };
+    let before = requests();
+    // On a slow machine, the default bound of the commit timestamp would select 2PC.
+    let mut txn = client.begin(TxnOptions {
+        commit_ts_max: Some(base::Ts::MAX),
+        ..TxnOptions::default()
+    });
+    txn.get("a").await.unwrap();
+    txn.put("b", "1").await.unwrap();
+    txn.commit().await.unwrap();
+    client.settled().await;
+    let added = requests()
+        .into_iter()
+        .map(|(command, count)| (command, count - before.get(command).unwrap_or(&0)));
+    assert_eq!(
+        Vec::from_iter(added.filter(|(_, count)| *count > 0)),
+        [("kv_get", 1), ("kv_prewrite", 1), ("tso", 1)]
+    );
+}
+
+/// The restored version is older than the transactions' snapshots.
+async fn check_restore(cluster: &Cluster, client: &TxnClient) {
+    let dir = tempfile::tempdir().unwrap();
+    let backup = dir.path().join("backup").display().to_string();
+    must_apply(client, [Mutation::put("price", "100")]).await;
+    assert!(
+        cluster
+            .ctl(&["backup", "create", "--to", &backup, "--prefix", "price"])
+            .status
+            .success()
+    );
+    must_apply(client, [Mutation::put("price", "1")]).await;
+    let mut open = Vec::new();
+    for (is_scan, written) in [(false, "price"), (false, "receipt"), (false, "bill"), (true, "invoice")] {
+        let mut txn = client.with_isolation(Isolation::Serializable).begin(TxnOptions::default());
+        if is_scan {
+            txn.scan("price".."pricf", ScanOptions::default()).try_next().await.unwrap();
+        } else {
+            txn.get("price").await.unwrap();
+        }
+        txn.put(written, "1").await.unwrap();
+        open.push((txn, written));
+    }
+    assert!(
+        cluster
+            .ctl(&["restore", "--from", &backup, "--prefix", "price", "--yes"])
+            .status
+            .success()
+    );
+    for (txn, written) in open {
+        let error = txn.commit().await.expect_err(written);
+        assert_eq!(
+            (error.abort_kind(), error.hint()),
+            (Some(AbortKind::BrokenHistory), Hint::RetryTransaction),
+            "{error:?}"
+        );
+    }
+}
+
+async fn check_renewals(client: &TxnClient, options: &TxnOptions) {
+    let hold = |record| must_apply(client, [Mutation::put("leader", record).with_ttl_ms(3_600_000)]);
+    for (record, conflicts) in [("lease:1:ada", false), ("lease:2:ada", true)] {
+        hold("lease:1:ada").await;
+        let mut txn = client.with_isolation(Isolation::Serializable).begin(options.clone());
+        txn.get("leader").await.unwrap();
+        txn.scan("lead".."leaf", ScanOptions::default()).try_next().await.unwrap();
+        hold(record).await;
+        txn.put("result", record).await.unwrap();
+        assert_eq!(has_conflict(txn).await, conflicts, "{record}, {options:?}");
+    }
+    must_apply(client, [Mutation::delete("leader")]).await;
 }
 
 async fn must_apply(client: &TxnClient, mutations: impl Into<Vec<Mutation>>) {

@@ -359,3 +359,23 @@ fn corruption_is_an_error() {
         assert!(matches!(outcome, Err(Error::Corrupt { .. })), "{user}: {outcome:?}");
     }
 }
+
+#[test]
+fn a_range_is_unchanged_without_a_put_a_delete_or_a_lock_in_the_interval() {
+    let mut store = Store::new();
+    store.must_put("a", "v", 9, 10);
+    store.must_rollback(&["a"], 15);
+    store.must_prewrite(19, vec![mutation("a", Op::Delete)]);
+    store.must_commit(&["a"], 19, 20);
+    store.must_prewrite(30, vec![put("b", "v")]);
+    for (since, ts, is_unchanged) in [
+        (9, 10, false),
+        (10, 19, true),
+        (10, 20, false),
+        (20, 29, true),
+        (20, 31, false),
+    ] {
+        let checked = mvcc::check_unchanged(&*store.snapshot(), (b"", b""), Ts(since), &ReadOptions::snapshot(Ts(ts)));
+        assert_eq!(checked.is_ok(), is_unchanged, "({since}, {ts}]");
+    }
+}

@@ -363,3 +363,71 @@ fn readers_wait_once_a_transaction_has_stopped_pushes() {
     ));
     store.must_commit(&["k"], 10, 21);
 }
+
+#[test]
+fn readers_push_again_after_a_limited_wait() {
+    let mut store = Store::new();
+    store
+        .prewrite(Prewrite {
+            min_commit_ts: Ts(11),
+            ..prewrite(10, vec![put("k", "v")])
+        })
+        .expect("no conflict");
+    for stopped_ms in [10_000, 20_000] {
+        store.concurrency.raise_max_ts(at_ms(stopped_ms));
+        let stop = Command::HeartBeat {
+            primary: key("k"),
+            start_ts: Ts(10),
+            advise_ttl_ms: 60_000,
+            min_commit_ts: Ts(0),
+            stops_pushes: true,
+        };
+        store.run(stop).expect("locked");
+        for (waited_ms, may_bypass) in [(2999, false), (3000, true), (3001, true)] {
+            let now = at_ms(stopped_ms + waited_ms);
+            let status = store.status(CheckTxnStatus {
+                caller_start_ts: now,
+                ..check_status("k", 10, now)
+            });
+            assert!(
+                matches!(status, Ok(TxnStatus::Locked { pushed, .. }) if pushed == may_bypass),
+                "{status:?}"
+            );
+        }
+    }
+}
+
+#[test]
+fn the_status_of_an_old_transaction_does_not_cost_the_later_versions() {
+    let mut store = Store::new();
+    // The rollback record of 8 lies between the start and the commit of 7.
+    store.must_prewrite(7, vec![put("k", "v")]);
+    store.must_rollback(&["k"], 8);
+    store.must_commit(&["k"], 7, 9);
+    (1..500).for_each(|round| store.must_put("k", "v", round * 10, round * 10 + 1));
+    for (start_ts, conflicts_after, expected) in [
+        (7, 7, TxnStatus::Committed { commit_ts: Ts(9) }),
+        (20, 0, TxnStatus::Committed { commit_ts: Ts(21) }),
+        (15, 45, TxnStatus::NotExistRolledBack),
+        (15, 0, TxnStatus::RolledBack),
+    ] {
+        store.stats.take();
+        let status = store.status(CheckTxnStatus {
+            rollback_if_not_exist: true,
+            conflicts_after: Ts(conflicts_after),
+            ..check_status("k", start_ts, Ts::MAX)
+        });
+        assert_eq!(status.expect("a status"), expected);
+        assert!(store.stats.take().records < 10, "transaction {start_ts}");
+    }
+    let check = Command::CheckSecondaryLocks {
+        keys: keys(&["k"]),
+        start_ts: Ts(25),
+        conflicts_after: Ts(25),
+    };
+    assert_eq!(
+        store.run(check).expect("a status"),
+        Output::Secondaries(SecondaryStatus::RolledBack)
+    );
+    assert!(store.stats.take().records < 10);
+}

@@ -156,6 +156,18 @@ fn transactional(caller: &Owner, owner: &Owner, context: &Context) -> Vec<Probe>
         Denied "KvPrewrite" PrewriteRequest {
             context, mutations: mine.clone(), primary_lock: own.clone(), secondaries: keys.clone(), use_async_commit: true, start_version: ts,
         };
+        Denied "KvPrewrite" PrewriteRequest {
+            context, mutations: mine.clone(), primary_lock: own.clone(), start_version: ts,
+            ferrite_reads: Some(Box::new(message!(ReadSet { keys }))),
+        };
+        Denied "KvPrewrite" PrewriteRequest {
+            context, mutations: mine.clone(), primary_lock: own.clone(), start_version: ts,
+            ferrite_reads: Some(Box::new(message!(ReadSet { ranges: vec![message!(KeyRange { start_key, end_key })] }))),
+        };
+        Denied "KvPrewrite" PrewriteRequest {
+            context, mutations: mine.clone(), primary_lock: own.clone(), start_version: ts,
+            ferrite_reads: Some(Box::new(message!(ReadSet { guards: vec![message!(ApplyCheck { key })] }))),
+        };
         Denied "KvApply" ApplyRequest { context, mutations: vec![message!(ApplyMutation { key })] };
         Denied "KvApply" ApplyRequest {
             context, mutations: vec![message!(ApplyMutation { key: own.clone() })], checks: vec![message!(ApplyCheck { key })],
