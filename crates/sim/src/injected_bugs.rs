@@ -124,6 +124,7 @@ impl Bug {
                 txn::injected_bugs::Bug::BatchAppliedTwice
                 | txn::injected_bugs::Bug::FailedBatchForgotten
                 | txn::injected_bugs::Bug::CommitAfterExpiry
+                | txn::injected_bugs::Bug::OneStepMissesWritesInFlight
                 | txn::injected_bugs::Bug::ExpiryUncoversOlderValue,
             ) => Workload::Apps,
             Bug::Engine(_) => Workload::Combined,

@@ -19,6 +19,7 @@ const GAUGE: &str = "aq2";
 const WINDOW: &str = "cq1";
 /// Values that may expire, around a region boundary.
 pub const SESSIONS: [&str; 4] = ["az0", "az1", "b!0", "b!1"];
+pub const SESSIONS_BOUNDARY: &str = "b";
 /// Contains the sessions, and no other key.
 pub const SESSION_RANGE: [&str; 2] = ["az", "b#"];
 
@@ -90,7 +91,7 @@ impl Generator {
             ),
         };
         let operand = rng.between(0, 100) as i64;
-        let work = match rng.below(25) {
+        let work = match rng.below(28) {
             0..=2 => Work::Apply(Intent::of([(COUNTERS[0], add.1)])),
             3 | 22 => Work::Apply(Intent::of([put, add])),
             4 => {
@@ -111,7 +112,11 @@ impl Generator {
                 is_scan: rng.chance(0.4),
                 intent: Intent::of([put]),
             },
-            14..=16 => Work::ReadAndRun(*rng.pick(&Reading::ALL), Intent::of([put])),
+            14..=16 => Work::ReadAndRun(*rng.pick(&Reading::GENERAL), Intent::of([put])),
+            23..=25 => {
+                let is_upper = session >= SESSIONS_BOUNDARY;
+                Work::ReadAndRun(Reading::Half { is_upper }, Intent::of([put]))
+            }
             18 => Work::Leased {
                 ttl: Duration::from_millis(100 + ttl_ms),
                 intent: Intent::of([if rng.chance(0.5) { add } else { put }]),

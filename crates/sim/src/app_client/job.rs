@@ -17,7 +17,7 @@ use futures::{FutureExt, TryStreamExt};
 use history::Txn;
 use parking_lot::Mutex;
 
-use super::generator::{self, SESSION_RANGE, SESSIONS};
+use super::generator::{self, SESSION_RANGE, SESSIONS, SESSIONS_BOUNDARY};
 use super::model::{Effect, Ending, Intent, LEASE, Observation};
 use crate::txn_client::script::{Script, unpadded};
 
@@ -93,11 +93,16 @@ pub enum Reading {
     Scan,
     /// Drops a scan after its first pair.
     First,
+    /// Scans the sessions on one side of the region boundary, so that a write there can commit in one step.
+    Half {
+        is_upper: bool,
+    },
     Lock,
 }
 
 impl Reading {
-    pub const ALL: [Reading; 5] = [Reading::Get, Reading::BatchGet, Reading::Scan, Reading::First, Reading::Lock];
+    /// Those that suit a write of any session.
+    pub const GENERAL: [Reading; 5] = [Reading::Get, Reading::BatchGet, Reading::Scan, Reading::First, Reading::Lock];
 }
 
 /// What a job has done so far. It outlives a crash of the client.
@@ -426,6 +431,12 @@ async fn read_sessions(txn: &mut Transaction, reading: Reading) -> Result<Vec<(&
         Reading::BatchGet => txn.batch_get(SESSIONS).await?,
         Reading::Lock => txn.batch_get_for_update(SESSIONS).await?,
         Reading::Scan => scan.try_collect().await?,
+        Reading::Half { is_upper } => {
+            let [lower, upper] = [SESSION_RANGE[0]..SESSIONS_BOUNDARY, SESSIONS_BOUNDARY..SESSION_RANGE[1]];
+            let range = if is_upper { upper } else { lower };
+            keys.retain(|key| range.contains(key));
+            txn.scan(range, ScanOptions::default()).try_collect().await?
+        }
         Reading::First => {
             let first = scan.try_next().await?;
             keys.retain(|key| first.as_ref().is_none_or(|(first, _)| first >= key));

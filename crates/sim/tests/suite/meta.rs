@@ -425,6 +425,11 @@ fn commit_after_expiry_is_caught() {
 }
 
 #[test]
+fn one_step_misses_writes_in_flight_is_caught() {
+    must_catch("one-step-misses-writes-in-flight");
+}
+
+#[test]
 fn pushed_commit_not_validated_is_caught() {
     must_catch("pushed-commit-not-validated");
 }
