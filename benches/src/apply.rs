@@ -21,6 +21,7 @@ use crate::spread::{self, Spread};
 const COUNTER_SPEEDUP_MIN: f64 = 10.0;
 const CONDITIONAL_PUT_CPU_MAX: f64 = 0.6;
 const SERIALIZABLE_CPU_MAX: f64 = 1.5;
+const ONE_STEP_CPU_MAX: f64 = 1.1;
 
 const COUNTER: &str = "counter";
 const KEYS_PER_CLIENT: u64 = 1000;
@@ -61,6 +62,8 @@ enum Work {
     Insert,
     /// Each client gets four of its own keys and puts two of them with 2PC, serializably and under snapshot isolation.
     Serializable,
+    /// Each client gets one of its own keys and puts another, serializably in one step and under snapshot isolation with 1PC.
+    OneStep,
 }
 
 /// The measurements of one round.
@@ -93,7 +96,13 @@ pub fn run(args: &Args) -> Result<bool> {
         Table::new(&["Workload", "Per second", "p99 µs", "Server CPU µs"]),
         Vec::<Goal>::new(),
     );
-    for work in [Work::Counter, Work::ConditionalPut, Work::Insert, Work::Serializable] {
+    for work in [
+        Work::Counter,
+        Work::ConditionalPut,
+        Work::Insert,
+        Work::Serializable,
+        Work::OneStep,
+    ] {
         if args.only.is_empty() || args.only.contains(&work) {
             let rounds = runtime.block_on(measure(args, work)).context(work.name())?;
             add_rows(&mut table, work, &rounds);
@@ -114,7 +123,7 @@ async fn measure(args: &Args, work: Work) -> Result<Vec<Round>> {
         ..ClientOptions::default()
     };
     let txns = TxnClient::connect(&[&cluster.pd_address], options).await?;
-    if matches!(work, Work::ConditionalPut | Work::Serializable) {
+    if matches!(work, Work::ConditionalPut | Work::Serializable | Work::OneStep) {
         load_keys(&txns, args.clients).await?;
     }
     let plan = Plan {
@@ -167,7 +176,7 @@ fn add_rows(table: &mut Table, work: Work, rounds: &[Round]) {
         |sample| sample.cpu_us,
     ];
     let labels = match work {
-        Work::Serializable => ["serializable", "snapshot isolation", "ratio"],
+        Work::Serializable | Work::OneStep => ["serializable", "snapshot isolation", "ratio"],
         _ => ["batch", "transaction", "ratio"],
     };
     let mut rows = labels.map(|label| vec![format!("{}: {label}", work.name())]);
@@ -203,6 +212,7 @@ impl Work {
             Work::ConditionalPut => "Conditional put",
             Work::Insert => "Insert",
             Work::Serializable => "Four reads and two writes",
+            Work::OneStep => "One read and one write",
         }
     }
 
@@ -222,6 +232,11 @@ impl Work {
                 ))
             }
             Work::Insert => None,
+            Work::OneStep => Some(Goal::at_most(
+                "one-step CPU vs 1PC",
+                median(|sample| sample.cpu_us),
+                ONE_STEP_CPU_MAX,
+            )),
             Work::Serializable => {
                 let cpu = median(|sample| sample.cpu_us);
                 Some(Goal::at_most(
@@ -241,7 +256,7 @@ impl Worker for Client {
             Work::Counter => Bytes::from(COUNTER),
             Work::ConditionalPut => key(self.number, rng.random_range(0..KEYS_PER_CLIENT)),
             Work::Insert => key(self.number, started),
-            Work::Serializable => return self.read_and_write(rng.random_range(0..KEYS_PER_CLIENT - 3)).await,
+            Work::Serializable | Work::OneStep => return self.read_and_write(rng.random_range(0..KEYS_PER_CLIENT - 3)).await,
         };
         if self.is_subject {
             self.apply(key).await?;
@@ -260,12 +275,18 @@ impl Client {
         } else {
             Isolation::Snapshot
         };
-        let mut txn = self.txns.with_isolation(isolation).begin(TxnOptions::two_phase());
-        for number in first..first + 4 {
-            ensure!(txn.get(key(self.number, number)).await?.is_some(), "a key is missing");
+        let (options, read, written) = match self.work {
+            Work::OneStep => (TxnOptions::default(), 0..1, 1..2),
+            _ => (TxnOptions::two_phase(), 0..4, 0..2),
+        };
+        let mut txn = self.txns.with_isolation(isolation).begin(options);
+        for offset in read {
+            ensure!(txn.get(key(self.number, first + offset)).await?.is_some(), "a key is missing");
         }
-        txn.batch_put([first, first + 1].map(|number| (key(self.number, number), VALUE)))
-            .await?;
+        txn.batch_put(Vec::from_iter(
+            written.map(|offset| (key(self.number, first + offset), VALUE)),
+        ))
+        .await?;
         txn.commit().await?;
         Ok(())
     }
@@ -275,7 +296,7 @@ impl Client {
             Work::Counter => (Vec::new(), Mutation::add(key, 1)),
             Work::ConditionalPut => (vec![Check::value(key.clone(), VALUE)], Mutation::put(key, VALUE)),
             Work::Insert => (vec![Check::absent(key.clone())], Mutation::put(key, VALUE)),
-            Work::Serializable => unreachable!("it has no batch"),
+            Work::Serializable | Work::OneStep => unreachable!("it has no batch"),
         };
         let applied = self.txns.apply(checks, vec![mutation]).await?;
         ensure!(matches!(applied, Applied::Committed { .. }), "a check failed: {applied:?}");
@@ -299,7 +320,7 @@ impl Client {
                 txn.put(key, VALUE).await?;
             }
             Work::Insert => txn.insert(key, VALUE).await?,
-            Work::Serializable => unreachable!("it has its own transaction"),
+            Work::Serializable | Work::OneStep => unreachable!("it has its own transaction"),
         }
         txn.commit().await?;
         Ok(())
