@@ -9,6 +9,8 @@ class FerriteError(Exception):
     """A call failed. ``kind`` is one word, the same in every language."""
 
     kind: str = "internal"
+    #: The error code, such as ``conflict`` or ``no_grant``, if there is one. It is more specific than the kind.
+    reason: str | None = None
     #: Set if a write of a transaction was rejected.
     _receipt: Receipt | None = None
     #: Identifies an undetermined commit or batch, for :meth:`TxnClient.outcome`.
@@ -24,7 +26,7 @@ class FerriteError(Exception):
 
     def __reduce__(self) -> tuple[type[FerriteError], tuple[str, str, bool, bytes | None], dict[str, str | None]]:
         """Processes send each other what was raised."""
-        return type(self), (self.args[0], self.hint, self.retryable, self.key), {"token": self.token}
+        return type(self), (self.args[0], self.hint, self.retryable, self.key), {"token": self.token, "reason": self.reason}
 
     def __str__(self) -> str:
         return f"{super().__str__()} (hint: {self.hint})"
@@ -43,7 +45,7 @@ class DeadlineError(FerriteError, TimeoutError):
 
 
 class ConflictError(FerriteError):
-    """Write conflict: another transaction wrote one of this transaction's keys."""
+    """Another transaction has written, or is committing, a key that this one uses. Nothing was committed."""
 
     kind = "conflict"
 
@@ -64,6 +66,10 @@ class AbortedError(FerriteError):
     """The transaction was rolled back, by another client or because one of its writes was lost."""
 
     kind = "aborted"
+
+
+class AbortedByConflictError(AbortedError, ConflictError):
+    """A conflict with a transaction that was still committing. Programs for 0.5.0 and earlier catch it as AbortedError."""
 
 
 class ExistsError(FerriteError):
@@ -143,10 +149,19 @@ _KINDS: dict[str, type[FerriteError]] = {
 
 
 def _make(
-    kind: str, message: str, hint: str, retryable: bool, key: bytes | None, receipt: Receipt | None, token: str | None
+    kind: str,
+    message: str,
+    hint: str,
+    retryable: bool,
+    key: bytes | None,
+    receipt: Receipt | None,
+    token: str | None,
+    reason: str | None,
 ) -> FerriteError:
     """The error of a kind; called by the extension."""
-    error = _KINDS.get(kind, FerriteError)(message, hint, retryable, key)
+    error_type = AbortedByConflictError if (kind, reason) == ("aborted", "conflict") else _KINDS.get(kind, FerriteError)
+    error = error_type(message, hint, retryable, key)
+    error.reason = reason
     error._receipt = receipt
     error.token = token
     return error

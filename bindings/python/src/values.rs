@@ -60,6 +60,7 @@ pub fn error(py: Python<'_>, failure: Failure) -> PyErr {
         key,
         receipt,
         failure.token,
+        failure.reason,
     );
     make.and_then(|make| make.bind(py).call1(arguments))
         .map_or_else(|error| error, PyErr::from_value)
