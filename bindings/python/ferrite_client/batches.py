@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import operator
+from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import NamedTuple
 
@@ -171,6 +172,14 @@ class Applied(NamedTuple):
 
     def __bool__(self) -> bool:
         return self.committed
+
+
+def exact_batch(checks: Iterable[Check], mutations: Iterable[Mutation]) -> tuple[list[Check], list[Mutation]]:
+    """Checks the arguments of a database's ``apply``, and converts their TTLs to milliseconds."""
+    checks, mutations = list(checks), list(mutations)
+    if not (all(isinstance(item, Check) for item in checks) and all(isinstance(item, Mutation) for item in mutations)):
+        raise TypeError("apply() takes a list of checks, and then a list of mutations: make them with Check and Mutation")
+    return checks, [mutation._with_exact_ttl() for mutation in mutations]
 
 
 def _expiry(ttl: float | None, expires_at: float | None, ttl_ms: int | None, expires_at_ms: int | None) -> _Expiry:

@@ -101,6 +101,13 @@ def _txn_options(options: Mapping[str, Any]) -> str:
     return _options(given)
 
 
+def _run_options(options: RunOptions) -> str:
+    unknown = options.keys() - RunOptions.__annotations__.keys()
+    if unknown:
+        raise TypeError(f"run() got an unexpected keyword argument {min(unknown)!r}")
+    return _txn_options(options)
+
+
 def _bounds(method: str, start: bytes, end: bytes, prefix: bytes | None) -> tuple[bytes, bytes]:
     if prefix is None:
         return start, end
@@ -464,10 +471,7 @@ class TxnClient(_Watchable):
         The function should have no other effects, and must not commit or roll back. Its exception rolls the transaction back,
         and is raised unless one of the transaction's calls had a retryable error. Only after UndeterminedError or a
         cancellation may the run have committed."""
-        unknown = options.keys() - RunOptions.__annotations__.keys()
-        if unknown:
-            raise TypeError(f"run() got an unexpected keyword argument {min(unknown)!r}")
-        return Run(self._native.run(_txn_options(options)), function, Transaction)
+        return Run(self._native.run(_run_options(options)), function, Transaction)
 
     def apply(self, checks: Iterable[Check], mutations: Iterable[Mutation]) -> Call[Applied]:
         """Commits all ``mutations`` if all ``checks`` hold, atomically and at most once. The checks see the state before the

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from datetime import timedelta
 from typing import Any
 
@@ -21,6 +21,12 @@ def encode_key(key: Key) -> bytes:
     if not isinstance(key, Value):
         raise TypeError(f"a key must be str, bytes or a tuple, not {type(key).__name__}")
     return encode_value(key)
+
+
+def encode_keys(keys: Iterable[Key]) -> list[bytes]:
+    if isinstance(keys, str | bytes | tuple):
+        raise TypeError(f"get_many() takes a list of keys, but a {type(keys).__name__} is a single key")
+    return [encode_key(key) for key in keys]
 
 
 def encode_value(value: Value) -> bytes:
@@ -41,6 +47,18 @@ def encode_range(prefix: Key | None, start: Key | None, end: Key | None) -> tupl
     if end is not None and (bound := encode_key(end)):
         high = min(high or bound, bound)
     return min(low, high or low), high
+
+
+def encode_deleted_range(prefix: Key | None, start: Key | None, end: Key | None) -> tuple[bytes, bytes]:
+    """Like :func:`encode_range`, but a forgotten argument does not select all keys."""
+    if prefix is None and (start is None or end is None):
+        raise TypeError("delete_range() needs a prefix, or a start and an end")
+    return encode_range(prefix, start, end)
+
+
+def check_limit(limit: int | None) -> None:
+    if limit is not None and limit < 0:
+        raise ValueError(f"limit is {limit}: expected at least 0, or None for no limit")
 
 
 def decode_text(value: bytes) -> str:

@@ -10,22 +10,13 @@ from datetime import timedelta
 from typing import TYPE_CHECKING, Any, Literal, TypeVar, overload
 
 from . import codec
-from .batches import Check, Mutation
+from .batches import Check, Mutation, exact_batch
 from .clients import ClientOptions, ReadFrom, TxnClient
 from .codec import Key, Value
 from .forks import PerProcess
+from .results import Applied, Change, ChangeBatch, Entry, V, decode_applied
 from .runs import Outcome, RunOptions
-from .views import (
-    Applied,
-    Change,
-    ChangeBatch,
-    Entry,
-    Lock,
-    Reader,
-    Transaction,
-    V,
-    Watch,
-)
+from .views import Lock, Reader, Transaction, Watch
 
 if TYPE_CHECKING:
     from typing_extensions import Self, Unpack  # noqa: UP035 - Python 3.10 lacks them
@@ -73,11 +64,7 @@ class Database(Reader[V]):
     def apply(self, checks: Iterable[Check], mutations: Iterable[Mutation]) -> Applied[V]:
         """Commits all ``mutations`` if all ``checks`` hold, atomically and at most once. A failed check is a result, not an error.
         The ``ttl`` of a mutation is exact."""
-        checks, mutations = list(checks), list(mutations)
-        if not (all(isinstance(item, Check) for item in checks) and all(isinstance(item, Mutation) for item in mutations)):
-            raise TypeError("apply() takes a list of checks, and then a list of mutations: make them with Check and Mutation")
-        done = self._client().apply(checks, [mutation._with_exact_ttl() for mutation in mutations]).wait()
-        return Applied(done.committed, done.commit_ts, done.counters, done.failed_check, self._entry(done.current))
+        return decode_applied(self._client().apply(*exact_batch(checks, mutations)).wait(), self._decode)
 
     def run(self, function: Callable[[Transaction[V]], T], **options: Unpack[RunOptions]) -> T:
         """Calls ``function`` in a transaction, commits it, and returns the function's result. It is serializable by default.
@@ -171,16 +158,22 @@ def open(endpoints: Endpoints = ..., *, text: bool, **options: Unpack[ClientOpti
 def open(endpoints: Endpoints = "127.0.0.1:2379", *, text: bool = False, **options: Any) -> Database[Any]:
     """Connects through the addresses of PD or of entry ports, or with the path of a profile; see :class:`ClientOptions`.
     Values are returned as bytes, or with ``text`` as str."""
+    addresses, options = with_absolute_paths(endpoints, options)
+    clients = PerProcess(lambda: TxnClient.connect(addresses, **options).wait())
+    return Database(clients, codec.decode_text if text else bytes)
+
+
+def with_absolute_paths(endpoints: Endpoints, options: dict[str, Any]) -> tuple[str, dict[str, Any]]:
+    """Resolves the paths in the arguments of ``open``. A daemon changes its directory before the client reads them again."""
+    options = dict(options)
     addresses = os.fspath(endpoints) if isinstance(endpoints, str | os.PathLike) else ",".join(endpoints)
-    # A daemon changes its directory before it connects again.
     if addresses.endswith(".profile"):
         addresses = os.path.abspath(addresses)
     for name in "ca", "cert", "key":
         # Anything but an existing file may be the text of a key, which the library must recognize to keep it out of errors.
         if (source := options.get(name)) and os.path.exists(source):
             options[name] = os.path.abspath(source)
-    clients = PerProcess(lambda: TxnClient.connect(addresses, **options).wait())
-    return Database(clients, codec.decode_text if text else bytes)
+    return addresses, options
 
 
 def _finished(result: T) -> T:
@@ -190,5 +183,5 @@ def _finished(result: T) -> T:
     if inspect.iscoroutine(result):
         result.close()
     if inspect.iscoroutine(result) or inspect.isasyncgen(result):
-        raise TypeError("a Database cannot run an async function: remove `async`, or use TxnClient")
+        raise TypeError("a Database cannot run an async function: remove `async`, or use ferrite_client.aio.open")
     return result

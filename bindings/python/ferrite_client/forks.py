@@ -6,7 +6,7 @@ import os
 from collections.abc import Callable
 
 from .clients import TxnClient
-from .errors import ClosedError
+from .errors import ClosedError, ConfigurationError
 
 _forks = 0
 
@@ -22,6 +22,11 @@ os.register_at_fork(after_in_child=_count_fork)
 def this_process() -> tuple[int, int]:
     """Identifies the process. The ID of a dead ancestor can be reused, and servers that fork in C skip Python's hooks."""
     return os.getpid(), _forks
+
+
+def check_lock_owner(process: tuple[int, int]) -> None:
+    if process != this_process():
+        raise ConfigurationError("the lock was inherited through fork", "acquire it in the process that uses it", False, None)
 
 
 class PerProcess:

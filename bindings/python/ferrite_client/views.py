@@ -1,83 +1,30 @@
-"""The snapshots, transactions, watches, locks and results of a :class:`Database`. Each wraps its awaitable counterpart."""
+"""The snapshots, transactions, watches and locks of a blocking :class:`Database`. Each wraps its awaitable counterpart."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
-from dataclasses import dataclass
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any, Generic, Literal, TypeVar
+from typing import TYPE_CHECKING, Any, Generic
 
 from . import batches, clients, codec, forks, leases, watch
 from .codec import Key, Value
-from .errors import ClosedError, ConfigurationError
+from .errors import ClosedError
+from .results import (
+    Applied,
+    Change,
+    ChangeBatch,
+    Entry,
+    V,
+    decode_batch,
+    decode_entry,
+    decode_value,
+)
 
 if TYPE_CHECKING:
     from typing_extensions import Self  # noqa: UP035 - Python 3.10 lacks it
 
-#: The type of the values that are read: str with ``text=True``, and else bytes.
-V = TypeVar("V", bound=str | bytes)
-
-
-@dataclass(frozen=True)
-class Entry(Generic[V]):
-    """A value with its metadata."""
-
-    value: V
-    #: When the value was committed, for :meth:`Check.commit_ts`. It is 0 for a transaction's own write.
-    commit_ts: int
-    #: When the value expires, in seconds since the Unix epoch.
-    expires_at: float | None
-
-
-@dataclass(frozen=True)
-class Applied(Generic[V]):
-    """The result of :meth:`Database.apply`. It is true if the batch was committed."""
-
-    committed: bool
-    commit_ts: int | None
-    #: The new value for each add, min and max, in the order of the mutations.
-    counters: list[int]
-    #: The position of the first check that failed.
-    failed_check: int | None
-    #: What the key of that check held instead, or None if it was absent. Its expiry is rounded up to a second.
-    current: Entry[V] | None
-
-    def __bool__(self) -> bool:
-        return self.committed
-
-
-@dataclass(frozen=True)
-class Change(Generic[V]):
-    """One change of a watched key or range."""
-
-    #: ``delete_range`` deleted all keys from ``key`` up to ``end_key``. ``ingest`` wrote that range in bulk: read it again.
-    kind: Literal["put", "delete", "delete_range", "ingest"]
-    key: Any
-    #: None for no bound, and for a single key.
-    end_key: Any
-    #: The new value of a put.
-    value: V | None
-    #: The previous value, if the watch has ``old_values`` and the key existed.
-    old_value: V | None
-    #: When the value was committed, for :meth:`Check.commit_ts`.
-    commit_ts: int
-    #: Identifies the transaction.
-    start_ts: int
-    #: When the value expires, in seconds since the Unix epoch.
-    expires_at: float | None
-    #: Whether this is the delete of a key that had expired.
-    is_expiry: bool
-
-
-@dataclass(frozen=True)
-class ChangeBatch(Generic[V]):
-    """Whole transactions in commit order. A batch without changes reports progress."""
-
-    changes: list[Change[V]]
-    #: Every change up to this timestamp has been delivered. Pass it as ``after`` to resume.
-    checkpoint: int
-    #: Whether these are initial values. The checkpoint is 0 in all such batches but the last.
-    snapshot: bool
+# Programs and pickles of 0.5.0 look for the results here.
+__all__ = ["Applied", "Change", "ChangeBatch", "Entry", "Lock", "Reader", "Transaction", "V", "Watch"]
 
 
 class Reader(Generic[V]):
@@ -93,13 +40,11 @@ class Reader(Generic[V]):
 
     def get_entry(self, key: Key) -> Entry[V] | None:
         """Like :meth:`get`, with the commit timestamp and the expiry."""
-        return self._entry(self._source().get_entry(codec.encode_key(key)).wait())
+        return decode_entry(self._source().get_entry(codec.encode_key(key)).wait(), self._decode)
 
     def get_many(self, keys: Iterable[Key]) -> list[V | None]:
         """Returns the values of ``keys`` at one moment, in the same order."""
-        if isinstance(keys, str | bytes | tuple):
-            raise TypeError(f"get_many() takes a list of keys, but a {type(keys).__name__} is a single key")
-        encoded = [codec.encode_key(key) for key in keys]
+        encoded = codec.encode_keys(keys)
         found = dict(self._source().batch_get(encoded).wait())
         return [self._value(found.get(key)) for key in encoded]
 
@@ -118,8 +63,7 @@ class Reader(Generic[V]):
         The prefix ``("user",)`` matches the longer tuples that begin with ``"user"``. The keys are tuples if an argument is one,
         and otherwise have the type of the values. A key that does not have that form is returned as bytes."""
         bounds = codec.encode_range(prefix, start, end)
-        if limit is not None and limit < 0:
-            raise ValueError(f"limit is {limit}: expected at least 0, or None for no limit")
+        codec.check_limit(limit)
         if limit == 0:
             return iter(())
         pairs = self._source().scan(*bounds, limit=limit or 0, reverse=reverse, keys_only=keys_only)
@@ -127,10 +71,7 @@ class Reader(Generic[V]):
         return ((decode_key(key), self._decode(value)) for key, value in pairs)
 
     def _value(self, value: bytes | None) -> V | None:
-        return None if value is None else self._decode(value)
-
-    def _entry(self, entry: batches.Entry | None) -> Entry[V] | None:
-        return None if entry is None else Entry(self._decode(entry.value), entry.commit_ts, _seconds(entry.expires_at_ms))
+        return decode_value(value, self._decode)
 
 
 class Transaction(Reader[V]):
@@ -164,9 +105,7 @@ class Transaction(Reader[V]):
 
     def delete_range(self, prefix: Key | None = None, *, start: Key | None = None, end: Key | None = None) -> int:
         """Deletes the keys that :meth:`scan` would yield, and returns their number."""
-        if prefix is None and (start is None or end is None):
-            raise TypeError("delete_range() needs a prefix, or a start and an end")
-        return self._txn.delete_range(*codec.encode_range(prefix, start, end)).wait()
+        return self._txn.delete_range(*codec.encode_deleted_range(prefix, start, end)).wait()
 
     def guard(self, lock: Lock) -> None:
         """Lets the transaction commit only while ``lock`` is held. Otherwise the commit raises LeaseLostError."""
@@ -194,11 +133,11 @@ class Watch(Generic[V]):
 
     def __next__(self) -> ChangeBatch[V]:
         try:
-            changes, checkpoint, snapshot = self._received = self._received or self._inner.next().wait()
+            self._received = self._received or self._inner.next().wait()
         except ClosedError:
             raise StopIteration from None
-        batch = ChangeBatch([self._change(change) for change in changes], checkpoint, snapshot)
-        self._received, self.checkpoint = None, checkpoint
+        batch = decode_batch(self._received, self._decode_key, self._decode)
+        self._received, self.checkpoint = None, batch.checkpoint
         return batch
 
     def __enter__(self) -> Self:
@@ -206,19 +145,6 @@ class Watch(Generic[V]):
 
     def __exit__(self, *_: object) -> None:
         self.close()
-
-    def _change(self, change: watch.Change) -> Change[V]:
-        return Change(
-            kind=change.kind,
-            key=self._decode_key(change.key),
-            end_key=self._decode_key(change.end_key) if change.end_key else None,
-            value=self._decode(change.value) if change.kind == "put" else None,
-            old_value=None if change.old_value is None else self._decode(change.old_value),
-            commit_ts=change.value_ts,
-            start_ts=change.start_ts,
-            expires_at=_seconds(change.expires_at_ms),
-            is_expiry=change.is_expiry,
-        )
 
 
 class Lock:
@@ -261,10 +187,5 @@ class Lock:
         self._start.__exit__(kind)
 
     def _own_lease(self) -> leases.Lease:
-        if self._process != forks.this_process():
-            raise ConfigurationError("the lock was inherited through fork", "acquire it in the process that uses it", False, None)
+        forks.check_lock_owner(self._process)
         return self._lease
-
-
-def _seconds(milliseconds: int | None) -> float | None:
-    return None if milliseconds is None else milliseconds / 1000
