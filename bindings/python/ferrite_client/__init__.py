@@ -5,17 +5,15 @@
     db = ferrite_client.open("127.0.0.1:2379", text=True)
     db.put(("user", 42), "ada", ttl=3600)
 
-The calls of the other clients return a :class:`Call`: ``await`` it under asyncio, or ``.wait()`` for it. Work starts when it is
-awaited, and cancelling the task cancels the request.
+:func:`aio.open` returns the same for asyncio:
 
-    client = await RawClient.connect("127.0.0.1:2379")
-    await client.put(b"greeting", b"hello")
+    db = await ferrite_client.aio.open("127.0.0.1:2379", text=True)
+    await db.put(("user", 42), "ada", ttl=3600)
 
-    txns = await TxnClient.connect("127.0.0.1:2379")
-    await txns.run(lambda txn: txn.put(b"a", b"1"))
+:class:`TxnClient` and :class:`RawClient` are TiKV's API. Their methods return a :class:`Call`: ``await`` it, or ``.wait()`` for it.
 """
 
-from . import tuples
+from . import aio, tuples
 from .batches import Applied, Check, Entry, Mutation
 from .calls import Call, EntryScan, Scan
 from .clients import (
@@ -94,5 +92,6 @@ __all__ = [
     "TxnClient",
     "UndeterminedError",
     "Watch",
+    "aio",
     "tuples",
 ]

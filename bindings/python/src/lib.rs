@@ -27,5 +27,6 @@ fn _native(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_function(wrap_pyfunction!(objects::prefix_end, module)?)?;
     module.add_function(wrap_pyfunction!(objects::connect_raw, module)?)?;
     module.add_function(wrap_pyfunction!(objects::connect_txns, module)?)?;
+    module.add_function(wrap_pyfunction!(objects::open_database, module)?)?;
     Ok(())
 }

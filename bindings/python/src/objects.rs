@@ -27,6 +27,11 @@ pub fn connect_txns(endpoints: String, options: String) -> Operation {
     Operation::new(binding::Txns::connect(endpoints, options))
 }
 
+#[pyfunction]
+pub fn open_database(endpoints: String, options: String) -> Operation {
+    Operation::new(binding::Txns::open(endpoints, options))
+}
+
 /// Returns the first key after those that start with `prefix`, which is empty if there is none.
 #[pyfunction]
 pub fn prefix_end(py: Python<'_>, prefix: Blob) -> Bound<'_, PyBytes> {
@@ -293,6 +298,14 @@ impl Txn {
 
     fn end_run(&self) -> Operation {
         self.call(|txn| txn.end_run())
+    }
+
+    fn fail_write(&self, message: String) {
+        self.0.fail_write(message);
+    }
+
+    fn fail_in_flight(&self) {
+        self.0.fail_in_flight();
     }
 
     fn hold(&self, is_unfinished: bool) {

@@ -5,10 +5,12 @@ from __future__ import annotations
 import asyncio
 import math
 import sys
-from collections.abc import Iterable
+from collections.abc import Awaitable, Callable, Iterable
 from typing import Any
 
 import ferrite_client as ferrite
+
+Operate = Callable[[str, dict[str, str]], Awaitable[str]]
 
 handles: dict[str, Any] = {}
 tasks: dict[str, asyncio.Task[None]] = {}
@@ -78,7 +80,7 @@ def expiry_of(ttl_ms: str, expires_at: str, exact: bool) -> dict[str, Any]:
     return {"ttl": int(ttl_ms) / 1000 or None, "expires_at": int(expires_at) or None}
 
 
-def mutation_of(text: str) -> ferrite.Mutation:
+def mutation_of(text: str, expiry_of: Callable[[str, str, bool], dict[str, Any]] = expiry_of) -> ferrite.Mutation:
     kind, key, value, operand, ttl_ms, expires_at, exact = text.split(":")
     if kind == "delete":
         return ferrite.Mutation.delete(bytes.fromhex(key))
@@ -278,13 +280,15 @@ async def operate(operation: str, line: dict[str, str]) -> str:
     return ""
 
 
-async def serve(number: str, operation: str, line: dict[str, str]) -> None:
+async def serve(operate: Operate, number: str, operation: str, line: dict[str, str]) -> None:
     try:
         say(f"{number} ok {await operate(operation, line)}".rstrip())
     except asyncio.CancelledError:
         say(f"{number} error class=cancelled retryable=false")
     except ferrite.FerriteError as error:
         told = f"class={error.kind} retryable={str(error.retryable).lower()}"
+        if error.reason is not None:
+            told += f" reason={error.reason}"
         if error.token is not None:
             told += f" token={error.token}"
         say(f"{number} error {told} hint={error.hint.encode().hex()} message={str(error).encode().hex()}")
@@ -294,7 +298,7 @@ async def serve(number: str, operation: str, line: dict[str, str]) -> None:
         tasks.pop(number, None)
 
 
-async def main() -> None:
+async def main(operate: Operate) -> None:
     reader = asyncio.StreamReader(limit=1 << 26)
     loop = asyncio.get_running_loop()
     await loop.connect_read_pipe(lambda: asyncio.StreamReaderProtocol(reader), sys.stdin)
@@ -305,7 +309,8 @@ async def main() -> None:
             tasks[line["call"]].cancel()
             say(f"{number} ok")
         else:
-            tasks[number] = asyncio.create_task(serve(number, operation, line))
+            tasks[number] = asyncio.create_task(serve(operate, number, operation, line))
 
 
-asyncio.run(main())
+if __name__ == "__main__":
+    asyncio.run(main(operate))

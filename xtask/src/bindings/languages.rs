@@ -218,7 +218,9 @@ fn python(profile: Profile) -> Result<()> {
 /// Assembles the Python package in a subdirectory of `to`.
 pub fn python_package(build: Build, to: &Path) -> Result<()> {
     let package = to.join("ferrite_client");
-    copy_folder(&workspace::root().join("bindings/python/ferrite_client"), &package)?;
+    let sources = workspace::root().join("bindings/python/ferrite_client");
+    copy_folder(&sources, &package)?;
+    copy_folder(&sources.join("aio"), &package.join("aio"))?;
     copy_library(build, "_native", &package.join("_native.abi3.so"))
 }
 

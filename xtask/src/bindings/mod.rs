@@ -271,6 +271,7 @@ fn test(report: &mut Report, profile: Profile, languages: &[Language], has_go: b
     if languages.contains(&Language::Python) {
         report.stage("python under gevent", || gevent(profile));
         report.stage("blocking API of python", || blocking(profile));
+        report.stage("asyncio API of python", || own_test(profile, Language::Python, "awaited"));
         report.stage("tuples of the clients", || tuples(profile, languages, has_go));
     }
 }
