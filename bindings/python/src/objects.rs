@@ -308,6 +308,10 @@ impl Txn {
         self.0.fail_in_flight();
     }
 
+    fn report_idle(&self) {
+        self.0.report_idle();
+    }
+
     fn hold(&self, is_unfinished: bool) {
         self.0.hold(is_unfinished);
     }

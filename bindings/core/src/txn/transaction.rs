@@ -2,6 +2,7 @@
 
 use std::pin::{Pin, pin};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -34,6 +35,8 @@ struct Shared {
     rules: Rules,
     /// Each page read of a scan holds a clone, because it takes no turn in the queue.
     page_reads: Arc<()>,
+    /// See [`Txn::report_idle`].
+    is_idle: AtomicBool,
 }
 
 struct State {
@@ -74,6 +77,7 @@ impl Txn {
             is_attempt: run.is_some(),
             rules,
             page_reads: Arc::default(),
+            is_idle: AtomicBool::new(false),
             state: RwLock::new(State {
                 transaction: Some(transaction),
                 savepoints: Vec::new(),
@@ -263,6 +267,14 @@ impl Txn {
         }
     }
 
+    /// Reports, just before the commit, that the program waits for no call. The future of a read that it has cancelled may not
+    /// have been dropped yet, and must not count as in flight. A cancelled write still fails the commit.
+    pub fn report_idle(&self) {
+        if let Ok(shared) = self.0.get() {
+            shared.is_idle.store(true, Ordering::Relaxed);
+        }
+    }
+
     /// Announces a write that the binding will start later. A commit fails unless the receipt was acknowledged by then. Returns
     /// `None` if the transaction is unusable anyway.
     pub fn announce(&self) -> Option<Receipt> {
@@ -386,7 +398,7 @@ impl Shared {
     }
 
     fn has_call_in_flight(&self) -> bool {
-        !self.queue.is_empty() || Arc::strong_count(&self.page_reads) > 1
+        !self.is_idle.load(Ordering::Relaxed) && (!self.queue.is_empty() || Arc::strong_count(&self.page_reads) > 1)
     }
 
     fn fail_commit(&self, failure: Failure) {

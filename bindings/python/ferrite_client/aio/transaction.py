@@ -134,6 +134,8 @@ class Transaction(Reader[V]):
     def _report_calls_in_flight(self) -> None:
         if self._calls_in_flight:
             self._native.fail_in_flight()
+        else:
+            self._native.report_idle()
 
 
 async def run_attempts(attempt: Txn, function: Callable[[Transaction[V]], Awaitable[T]], decode: Callable[[bytes], V]) -> T:
