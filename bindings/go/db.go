@@ -37,6 +37,7 @@ type Config struct {
 // A DB is a cluster, or one of its keyspaces. It is safe for concurrent use. Each of its reads sees the latest data.
 type DB struct {
 	transport    *transport
+	turns        *turns
 	markerPrefix []byte
 	// lifetime ends with Close.
 	lifetime context.Context
@@ -53,6 +54,7 @@ func Open(config Config) (*DB, error) {
 		transport:    newTransport(config.Endpoints, config.Keyspace, cmp.Or(config.Timeout, defaultTimeout), tlsSource),
 		markerPrefix: bytes.Clone(config.MarkerPrefix),
 	}
+	db.turns = newTurns(db.transport)
 	db.lifetime, db.end = context.WithCancel(context.Background())
 	return db, nil
 }

@@ -6,7 +6,6 @@ package ferrite
 import (
 	"bytes"
 	"context"
-	"errors"
 	"iter"
 	"maps"
 	"math"
@@ -15,51 +14,27 @@ import (
 	"time"
 )
 
-const defaultRunTimeout = 30 * time.Second
-
 // A Txn is a serializable transaction, whose reads see its own writes. Goroutines can share it, but must finish before it ends:
 // after that, reads fail with [ErrClosed], and writes panic.
 type Txn struct {
 	snapshot *Snapshot
-	inRun    bool
+	// seat is nil outside a run.
+	seat *seat
 
-	mu         sync.Mutex
-	ended      bool
-	readKeys   map[string]bool
-	readRanges []*span
-	writes     map[string]wireMutation
-	guards     []wireCheck
+	mu       sync.Mutex
+	ended    bool
+	readKeys map[string]bool
+	scans    []*scanned
+	writes   map[string]wireMutation
+	guards   []wireCheck
 	// readFailure is the last retryable error of a read.
 	readFailure error
 }
 
-// Run calls function in a transaction, and commits it. If function fails, nothing is written, and Run returns its error.
-//
-// After a conflict or a temporary failure, Run calls function again, so that should have no other effects. At most one attempt
-// commits. No attempt starts after the deadline of ctx, or after 30 seconds if it has none.
-func (db *DB) Run(ctx context.Context, function func(txn *Txn) error) error {
-	attempts := ctx
-	if _, hasDeadline := ctx.Deadline(); !hasDeadline {
-		var cancel context.CancelFunc
-		attempts, cancel = context.WithTimeout(ctx, defaultRunTimeout)
-		defer cancel()
-	}
-	var pause backoff
-	for {
-		txn := db.Begin()
-		txn.inRun = true
-		err := function(txn)
-		if err == nil {
-			if _, err = txn.commit(ctx); !Retryable(err) {
-				return err
-			}
-		} else if readFailure := txn.abort(); readFailure == nil || errors.Is(err, ErrUndetermined) {
-			return err
-		}
-		if !pause.wait(attempts) {
-			return gaveUp(attempts, err)
-		}
-	}
+// scanned is the progress of a scan from start.
+type scanned struct {
+	start   string
+	reached Range
 }
 
 // Begin returns a transaction that you commit yourself, without retries. It reads the data at the moment of its first read.
@@ -69,7 +44,7 @@ func (db *DB) Begin() *Txn {
 
 // Commit ends a transaction from [DB.Begin]. It returns the commit timestamp, which is 0 if there were no writes or guards.
 func (t *Txn) Commit(ctx context.Context) (uint64, error) {
-	if t.inRun {
+	if t.seat != nil {
 		return 0, newError(ErrConfiguration, "Run commits its transaction itself: return nil from the function instead")
 	}
 	return t.commit(ctx)
@@ -113,6 +88,7 @@ func (t *Txn) BatchGet(ctx context.Context, keys ...[]byte) ([]Entry, error) {
 	if err != nil {
 		return nil, err
 	}
+	t.seat.beforeRead(ctx, unwritten...)
 	entries, err := t.snapshot.BatchGet(ctx, unwritten...)
 	err = t.afterRead(err, func() {
 		for _, key := range unwritten {
@@ -136,14 +112,15 @@ func (t *Txn) Scan(ctx context.Context, keys Range, options ...ScanOption) iter.
 			return
 		}
 		whole, left := keys.span(), all.limit
-		var reached *span
+		var scan *scanned
 		reach := func(part span) {
-			if reached == nil {
-				reached = new(span)
-				t.readRanges = append(t.readRanges, reached)
+			if scan == nil {
+				scan = &scanned{start: string(whole.Start)}
+				t.scans = append(t.scans, scan)
 			}
-			*reached = part
+			scan.reached = Range{part.Start, part.End}
 		}
+		t.seat.beforeRead(ctx, keys.Start)
 		for entry, err := range t.merge(ctx, keys, all) {
 			part := span{Start: whole.Start, End: Key(entry.Key).End}
 			if all.reverse {
@@ -205,7 +182,7 @@ func (t *Txn) commit(ctx context.Context) (uint64, error) {
 		return 0, err
 	}
 	request := writeRequest{Checks: t.guards, Mutations: t.writesIn(Range{})}
-	request.Reads = mapped(t.readRanges, func(part *span) span { return *part })
+	request.Reads = mapped(t.scans, func(scan *scanned) span { return scan.reached.span() })
 	for key := range t.readKeys {
 		request.Reads = append(request.Reads, span{Key: newBlob([]byte(key))})
 	}
