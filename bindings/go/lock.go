@@ -61,7 +61,8 @@ type Lock struct {
 // Lock waits until key is free, and acquires it. It also waits while the cluster is unavailable. Waiters are not served in order,
 // and a lock is not reentrant. If the time runs out, it fails with [ErrLocked] or [ErrUnavailable].
 //
-// The context limits only the wait. The lock is held until [Lock.Release].
+// The context limits only the wait. The lock is held until [Lock.Release]. After an error, anything that the call
+// has acquired is released in the background.
 func (db *DB) Lock(ctx context.Context, key []byte, options LockOptions) (*Lock, error) {
 	ctx, cancel := db.untilClosed(ctx)
 	defer cancel(nil)
@@ -100,7 +101,7 @@ func (db *DB) TryLock(ctx context.Context, key []byte, options LockOptions) (*Lo
 	}
 	record := fmt.Appendf(nil, "lease:%d:%s", snapshot.ts.Load(), options.Value)
 	lock := &Lock{transport: db.transport, key: bytes.Clone(key), record: record, ttl: ttl}
-	sent, err := lock.acquire(ctx, db)
+	sent, err := lock.acquireUnlessCancelled(ctx, db)
 	if err != nil {
 		return nil, err
 	}
@@ -153,6 +154,29 @@ func (l *Lock) Release(ctx context.Context) error {
 	return l.releaseErr
 }
 
+// acquireUnlessCancelled lets a cancelled acquisition end before it cleans up. Otherwise the delete could overtake the put.
+func (l *Lock) acquireUnlessCancelled(ctx context.Context, db *DB) (time.Time, error) {
+	var sent time.Time
+	result := make(chan error)
+	go func() {
+		var err error
+		sent, err = l.acquire(context.WithoutCancel(ctx), db)
+		select {
+		case result <- err:
+		case <-ctx.Done():
+			if err == nil {
+				l.cleanUp(ctx, nil)
+			}
+		}
+	}()
+	select {
+	case err := <-result:
+		return sent, err
+	case <-ctx.Done():
+		return time.Time{}, gaveUp(ctx, newError(ErrUnavailable, "acquire the lock: no response in time"))
+	}
+}
+
 // acquire returns when the last successful put was sent. A TTL counts from its commit, which is later.
 func (l *Lock) acquire(ctx context.Context, db *DB) (time.Time, error) {
 	sent := time.Now()
@@ -169,7 +193,7 @@ func (l *Lock) acquire(ctx context.Context, db *DB) (time.Time, error) {
 	}
 	if err != nil {
 		// Nobody holds this record, so at worst it blocks the key for its TTL.
-		go l.cleanUp(ctx)
+		go l.cleanUp(ctx, asKind(err, ErrUndetermined))
 		return sent, newError(ErrUnavailable, "acquire the lock: %v", err)
 	}
 	l.token = applied.CommitTS
@@ -186,7 +210,7 @@ func (l *Lock) keep(sent time.Time) {
 		l.ifHeld(func() { l.trustedUntil = sent.Add(l.trusted()) })
 	}
 	if errors.Is(context.Cause(l.held), ErrLeaseLost) {
-		l.cleanUp(l.held)
+		l.cleanUp(l.held, nil)
 	}
 }
 
@@ -208,9 +232,21 @@ func (l *Lock) renew(ctx context.Context, deadline time.Time) (time.Time, error)
 	}
 }
 
-// cleanUp frees the key if it can, so that others need not wait for its expiry.
-func (l *Lock) cleanUp(ctx context.Context) {
-	_ = l.delete(ctx)
+// cleanUp frees the key, so that others need not wait for its expiry. An acquisition in doubt could apply after the delete.
+func (l *Lock) cleanUp(ctx context.Context, doubt *Error) {
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), l.ttl)
+	defer cancel()
+	attempt := func() error {
+		if doubt != nil && doubt.Token != "" {
+			if _, err := l.transport.outcome(ctx, doubt.Token); Retryable(err) {
+				return err
+			}
+		}
+		return l.delete(ctx)
+	}
+	var pause backoff
+	for Retryable(attempt()) && pause.wait(ctx) {
+	}
 }
 
 func (l *Lock) delete(ctx context.Context) error {

@@ -85,6 +85,25 @@ func TestLockSurvivesALostResponseInEachStep(t *testing.T) {
 	is(t, errorOf(db.Holder(t.Context(), lockKey)), ferrite.ErrNotFound)
 }
 
+func TestCancelledAcquisitionIsReleasedAlthoughItArrivesLate(t *testing.T) {
+	t.Parallel()
+	server, options := ferritetest.Start(t), ferrite.LockOptions{TTL: time.Hour, Wait: 20 * time.Second}
+	ctx, cancel := context.WithCancel(t.Context())
+	arrived := make(chan struct{})
+	db := open(t, "", proxy(t, server, func(m *message) {
+		if m.has(`"exists"`) {
+			defer close(arrived)
+			cancel()
+			// This gives a premature clean-up time to overtake.
+			time.Sleep(300 * time.Millisecond)
+		}
+		m.forward()
+	}))
+	is(t, errorOf(db.Lock(ctx, lockKey, options)), context.Canceled)
+	<-arrived
+	is(t, errorOf(server.Open(t).Lock(t.Context(), lockKey, options)), nil)
+}
+
 func TestHolderThatIsCutOffLosesItsLock(t *testing.T) {
 	t.Parallel()
 	server, ctx := ferritetest.Start(t), t.Context()
