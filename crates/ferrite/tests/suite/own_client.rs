@@ -9,6 +9,7 @@ mod fence;
 mod hot_keys;
 mod isolation;
 mod transfer;
+mod turns;
 mod watch;
 
 use std::process::{Command, Output};

@@ -4,7 +4,7 @@ use std::io::{Read, Write};
 use std::time::Duration;
 
 use base::MonoTime;
-use client::{ClientOptions, RawClient, TxnClient, TxnOptions};
+use client::{Applied, ClientOptions, LeaseOptions, Mutation, RawClient, TxnClient, TxnOptions};
 use rand::rngs::SmallRng;
 use rand::{RngCore, SeedableRng};
 use serde_json::Value;
@@ -147,6 +147,7 @@ async fn a_deleted_keyspace_leaves_the_raft_log_of_a_hibernated_region() {
 async fn a_full_keyspace_accepts_deletes_and_then_writes_again() {
     let (cluster, shop, txn, other) = start().await;
     fill(&shop, 3).await;
+    let lease = txn.lock("leader", LeaseOptions::new(10 * TIMEOUT)).await.expect("lock");
     assert!(stderr(&cluster.ctl(&["keyspace", "quota", "shop", "--space", "2"])).contains("add a unit"));
     ctl(&cluster, "keyspace quota shop --space 2MiB");
     wait_until("the quota applies", async || shop.put("k", "v").await.is_err()).await;
@@ -155,6 +156,17 @@ async fn a_full_keyspace_accepts_deletes_and_then_writes_again() {
         txn.write(vec![("k".into(), Some("v".into()))], TxnOptions::default()).await,
         "space quota",
     );
+    let put_record = |key: &'static str| {
+        txn.apply(
+            vec![lease.guard()],
+            vec![Mutation::put(key, lease.record().clone()).with_ttl(TIMEOUT)],
+        )
+    };
+    assert!(
+        matches!(put_record("leader").await, Ok(Applied::Committed { .. })),
+        "a renewal adds no data"
+    );
+    assert_refused(put_record("copy").await, "space quota");
     let space = usage(&cluster)["space"].as_u64().expect("a number");
     assert!((2 * MIB..4 * MIB).contains(&space), "{space}");
     other.put("k", "v").await.expect("another keyspace is not affected");

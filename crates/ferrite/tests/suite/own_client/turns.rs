@@ -1,0 +1,119 @@
+//! Runs that compete with each other, and with the renewals of a lease.
+
+use std::time::Duration;
+
+use base::apply::decode_counter;
+use client::{
+    Applied, ClientOptions, Error, Isolation, KeyRange, LeaseOptions, Mutation, RunOptions, RunStep, ScanOptions, Transaction,
+    TxnClient,
+};
+use futures::TryStreamExt;
+use futures::future::join_all;
+use test_cluster::{Cluster, TIMEOUT};
+
+const WORKERS: i64 = 10;
+const COMMITS: i64 = 150;
+const HOUR: Duration = Duration::from_secs(3600);
+
+#[tokio::test]
+async fn competing_runs_starve_neither_each_other_nor_a_lease() {
+    let cluster = Cluster::one(&[]);
+    let connect = async |_: usize| {
+        let options = ClientOptions {
+            deadline: TIMEOUT,
+            ..Default::default()
+        };
+        TxnClient::connect(&cluster.endpoints(), options).await.unwrap()
+    };
+    let clients: Vec<TxnClient> = join_all((0..4).map(connect)).await;
+    check_fairness(&clients, "counter", Isolation::Serializable).await;
+    check_fairness(&clients, "jobs/", Isolation::Serializable).await;
+    check_fairness(&clients, "mail/", Isolation::Snapshot).await;
+    check_dead_holder(&clients[0]).await;
+    check_reader_of_lease(&clients[0].with_isolation(Isolation::Serializable)).await;
+}
+
+async fn must_apply(client: &TxnClient, mutation: Mutation) {
+    let applied = client.apply(vec![], vec![mutation]).await.unwrap();
+    assert!(matches!(applied, Applied::Committed { .. }), "{applied:?}");
+}
+
+/// Increments the number in a key or at the head of a prefix, and returns the old one.
+async fn advance(txn: &mut Transaction, subject: &'static str) -> Result<i64, Error> {
+    if !subject.ends_with('/') {
+        let number = decode_counter(&txn.get(subject).await?.unwrap()).unwrap();
+        return txn.put(subject, (number + 1).to_string()).await.map(|()| number);
+    }
+    let (head, value) = txn
+        .scan(KeyRange::prefix(subject), ScanOptions::default())
+        .try_next()
+        .await?
+        .unwrap();
+    let number = decode_counter(&value).unwrap();
+    txn.delete(head).await?;
+    txn.put(format!("{subject}{number:06}"), (number + 1).to_string()).await?;
+    Ok(number)
+}
+
+/// The last client has most of the workers. The first worker is slower than the others, so it never wins a race.
+async fn check_fairness(clients: &[TxnClient], subject: &'static str, isolation: Isolation) {
+    must_apply(&clients[0], Mutation::put(subject, "0")).await;
+    let work = async |worker: usize| {
+        let client = clients[worker.min(clients.len() - 1)].with_isolation(isolation);
+        let (mut number, mut commits, mut attempts) = (0, 0, 0);
+        while number < COMMITS {
+            let run = client.run(async |txn| {
+                attempts += 1;
+                let number = advance(txn, subject).await;
+                if worker == 0 {
+                    tokio::time::sleep(Duration::from_millis(30)).await;
+                }
+                number
+            });
+            number = run.await.unwrap();
+            commits += 1;
+        }
+        (commits, attempts)
+    };
+    let (commits, attempts): (Vec<i64>, Vec<i64>) = join_all((0..WORKERS as usize).map(work)).await.into_iter().unzip();
+    assert_eq!(commits.iter().sum::<i64>(), COMMITS + WORKERS);
+    assert!(
+        commits.iter().all(|count| *count >= COMMITS / WORKERS / 3),
+        "{subject}: {commits:?}"
+    );
+    assert!(attempts.iter().sum::<i64>() < 2 * COMMITS, "{subject}: {attempts:?}");
+}
+
+/// A turn blocks no write, and passes on after its term.
+async fn check_dead_holder(client: &TxnClient) {
+    let request = |ticket| client.request_turn("dead".into(), ticket, Duration::from_millis(100));
+    assert!(request(None).await.unwrap().is_granted);
+    must_apply(client, Mutation::put("dead", "")).await;
+    let next = request(None).await.unwrap();
+    assert!(next.has_waited && !next.is_granted, "{next:?}");
+    let granted = async { while !request(Some(next.ticket)).await.unwrap().is_granted {} };
+    tokio::time::timeout(TIMEOUT, granted).await.unwrap();
+}
+
+/// New holders conflict with the reader until it locks in advance. A renewal then neither waits nor conflicts.
+async fn check_reader_of_lease(client: &TxnClient) {
+    let acquire = async || client.lock("leader", LeaseOptions::new(HOUR)).await.unwrap();
+    let mut lease = acquire().await;
+    let mut run = client.start_run(RunOptions {
+        deadline: HOUR,
+        ..RunOptions::default()
+    });
+    for is_replaced in [true, true, true, false] {
+        let mut txn = run.begin().await.unwrap();
+        let leader = txn.get("leader").await.unwrap().unwrap();
+        txn.scan("l".."m", ScanOptions::default()).try_next().await.unwrap();
+        txn.put("report", leader).await.unwrap();
+        if is_replaced {
+            assert!(lease.release().await.unwrap());
+            lease = acquire().await;
+        } else {
+            must_apply(client, Mutation::put("leader", lease.record().clone()).with_ttl(HOUR)).await;
+        }
+        assert_eq!(run.commit(txn).await.unwrap() == RunStep::Retry, is_replaced);
+    }
+}
