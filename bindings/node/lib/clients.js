@@ -322,7 +322,7 @@ class TxnClient extends Held {
   async lock(k, ...rest) {
     const { value, ttl, wait, signal } = known(rest, ['ttl', 'wait', 'value'])
     const args = key(k).bytes(value ?? '').bytes(text({ ttl, wait: wait === Infinity ? undefined : wait }))
-    return new Lease(await start(this.handle, op.lock, args, signal))
+    return Lease.unlessAborted(new Lease(await start(this.handle, op.lock, args, signal)), signal)
   }
 
   async withLock(k, work, ...rest) {

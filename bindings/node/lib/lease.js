@@ -37,6 +37,13 @@ class Lease {
     return new Arguments().bytes(lease.#key).bytes(lease.#record)
   }
 
+  /** The library ignores an abort that follows the acquisition, although the program has not received the lease yet. */
+  static unlessAborted(lease, signal) {
+    if (!signal?.aborted) return lease
+    void lease.#wasHeld()
+    throw signal.reason
+  }
+
   /** Calls `work`, and then releases the lease. */
   static async during(lease, work) {
     let result, wasHeld

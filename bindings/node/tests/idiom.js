@@ -151,6 +151,15 @@ async function scopedLocks(endpoint) {
     await assert.rejects(count(lease), { name: 'CheckFailedError', kind: 'check_failed', failedCheck: 0, current: undefined })
   }
   await assert.rejects(withLock(lose), { kind: 'lease_lost' })
+
+  // The lock is granted while the event loop is busy, and aborted before its result is delivered.
+  const controller = new AbortController()
+  const aborted = txns.lock('idiom/lock', { ttl: 600_000, signal: controller.signal })
+  await new Promise((resolve) => process.nextTick(resolve))
+  Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, 300)
+  controller.abort()
+  await assert.rejects(aborted, { name: 'AbortError' })
+  await txns.withLock('idiom/lock', () => {}, { ttl: 600_000, wait: 20_000 })
 }
 
 /** A second load of the package shares the extension with the first, and both work at once. */

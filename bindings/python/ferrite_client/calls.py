@@ -64,6 +64,8 @@ class Call(Generic[T]):
             except BaseException:
                 # Of no use after an error of the call itself, but then it does nothing.
                 started.cancel()
+                # A cancelled task's future may have its result. The traceback must not keep that alive, because it can be a lock.
+                del future
                 raise
         return answer if self._shape is None else self._shape(answer)
 

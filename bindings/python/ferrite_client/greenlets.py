@@ -30,6 +30,8 @@ class _Result:
         self._event.set()
 
     def cancel(self) -> None:
+        # The traceback must not keep a result alive, because it can be a lock.
+        self._value = None
         self._event.set()
 
     def get(self) -> object:

@@ -213,6 +213,29 @@ def wrapped(endpoint: str) -> None:
     asyncio.run(run())
 
 
+async def cancelled_lock(endpoint: str) -> None:
+    """The lease and the cancellation arrive in the same turn of the loop, and the program keeps the exception."""
+    txns = await TxnClient.connect(endpoint)
+
+    async def acquire() -> object:
+        try:
+            return await txns.lock("idiom/lock", ttl=600)
+        except asyncio.CancelledError as error:
+            return error
+
+    task = asyncio.ensure_future(acquire())
+    await asyncio.sleep(0)
+    while txns.holder("idiom/lock").wait() is None:
+        pass
+    # A timer that is due runs after the delivery of results, and before the tasks that those wake.
+    asyncio.get_running_loop().call_later(0, task.cancel)
+    assert isinstance(await task, asyncio.CancelledError)
+    await asyncio.sleep(0)
+    async with txns.lock("idiom/lock", ttl=600, wait=20):
+        pass
+
+
+asyncio.run(cancelled_lock(sys.argv[1]))
 runs.check(sys.argv[1])
 wrapped(sys.argv[1])
 unseen(sys.argv[1])

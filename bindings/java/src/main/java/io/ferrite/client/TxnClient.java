@@ -168,7 +168,7 @@ public final class TxnClient extends Held {
 
     /** Waits until the lock at {@code key} is free, and acquires it. */
     public CompletableFuture<Lease> lockAsync(byte[] key, LeaseOptions options) {
-        return start(Op.LOCK, options.args(key), Shape.LEASE);
+        return Acquisition.of(start(Op.LOCK, options.args(key), Shape.LEASE));
     }
 
     /** Returns the {@link LeaseOptions#value} of a lock's holder, or null if the lock is free. */

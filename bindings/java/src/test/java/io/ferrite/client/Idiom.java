@@ -108,13 +108,17 @@ public final class Idiom {
 
     private static void lockLastsAsLongAsItsBlock() throws Exception {
         LeaseOptions options = LeaseOptions.ttl(Duration.ofMinutes(10));
+        CompletableFuture<Lease> abandoned;
         try (Lease lease = txns.lock(key("lock"), options)) {
+            abandoned = txns.lockAsync(key("lock"), options);
+            abandoned.thenCompose(Lease::releaseAsync).cancel(false);
             CompletableFuture<Lease> waiter = txns.lockAsync(key("lock"), options).orTimeout(20, TimeUnit.MILLISECONDS);
             check(waiter.exceptionally(error -> null).get() == null, "a second caller waits");
             Thread.currentThread().interrupt();
             check(lease.isHeld(), "an interrupt does not end the lease");
         }
         check(Thread.interrupted(), "the thread stays interrupted");
+        check(abandoned.copy().exceptionally(error -> null).get() == null, "a lock whose only stage was cancelled is not kept");
         Kind kind = null;
         try (Lease lease = txns.lock(key("lock"), options.waitAtMost(Duration.ofSeconds(20)))) {
             txns.apply(List.of(lease.guard()), List.of(Mutation.delete(key("lock"))));
