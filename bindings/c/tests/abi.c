@@ -365,9 +365,42 @@ static void runs(ferrite_txns *txns) {
     ferrite_txn_free(txn);
 }
 
+static void tuples(ferrite_txns *db) {
+    ferrite_element elements[] = {{.kind = FERRITE_ELEMENT_KIND_INTEGER, .integer = 7}, {.kind = 99}};
+    ferrite_tuple *valid = ferrite_tuple_pack(elements, 1), *invalid = ferrite_tuple_pack(elements, 2);
+    CHECK(invalid == NULL && ferrite_tuple_unpack(text("user")) == NULL);
+    done(RUN(ferrite_txns_put, db, ferrite_tuple_key(valid), text("seven"), 600000));
+    ferrite_tuple_free(valid);
+
+    /* The range of an invalid tuple must not select all keys. */
+    ferrite_txn *txn = begin(db, NULL);
+    ferrite_range range = ferrite_tuple_range(invalid);
+    fails(RUN(ferrite_txn_delete_range, txn, range.start, range.end), FERRITE_CLASS_INTERNAL);
+    fails(RUN(ferrite_txn_commit, txn), FERRITE_CLASS_ABORTED);
+    ferrite_txn_free(txn);
+    value_is(RUN(ferrite_txns_get, db, text("\x15\x07")), "seven");
+}
+
+/* C has no wrapper that counts calls, so the library alone must notice the put. It waits for a lock, and then succeeds. */
+static void call_in_flight(ferrite_txns *db) {
+    ferrite_txn *holder = begin(db, "pessimistic"), *txn = begin(db, "pessimistic");
+    ferrite_call *put, *commit;
+    done(RUN(ferrite_txn_put, holder, text("flight"), text("holder")));
+    ferrite_txn_put(txn, text("flight"), text("late"), NULL, NULL, &put);
+    ferrite_txn_commit(txn, NULL, NULL, &commit);
+    done(RUN(ferrite_txn_rollback, holder));
+    done(wait_for(put));
+    ferrite_result *result = wait_for(commit);
+    CHECK(ferrite_result_reason(result) != NULL && strcmp(ferrite_result_reason(result), "incomplete") == 0);
+    fails(result, FERRITE_CLASS_ABORTED);
+    value_is(RUN(ferrite_txns_get, db, text("flight")), NULL);
+    ferrite_txn_free(holder);
+    ferrite_txn_free(txn);
+}
+
 int main(int argc, char **argv) {
     CHECK(argc == 2);
-    /* Panic messages go to standard error. Only the one about NULL is expected. */
+    /* Panic messages go to standard error. Only those about NULL are expected. */
     ferrite_result *connected = RUN(ferrite_raw_connect, argv[1], "deadline=10s,keyspace=DEFAULT");
     ferrite_raw *raw = ferrite_result_take_raw(connected);
     CHECK(raw != NULL);
@@ -397,6 +430,13 @@ int main(int argc, char **argv) {
     ferrite_txns_free(same);
     told(ferrite_txns_metrics(txns), "ferrite_client_requests_total{command=\"kv_prewrite\",outcome=\"ok\"} ");
     ferrite_txns_free(txns);
+
+    connected = RUN(ferrite_open, argv[1], "deadline=10s,keyspace=DEFAULT");
+    ferrite_txns *db = ferrite_result_take_txns(connected);
+    done(connected);
+    tuples(db);
+    call_in_flight(db);
+    ferrite_txns_free(db);
     faults(argv[1]);
     puts("all as it should be");
     return 0;
