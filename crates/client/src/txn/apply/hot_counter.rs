@@ -94,8 +94,8 @@ impl TxnClient {
                 break;
             }
             queues |= !contended.is_empty() || far_keys.iter().any(|key| core.contention.contains(key, runtime::now()));
-            // A lease's renewals would wait behind these batches, until it is lost. They take turns on the counter instead.
-            if queues && checked.iter().any(|check| is_guard(check)) {
+            // A lease's renewals would wait for the lock on its key, so the batch locks the counter instead.
+            if checked.iter().any(|check| is_guard(check)) {
                 break;
             }
             let mut txn = self.begin(TxnOptions {
