@@ -83,6 +83,7 @@ struct destroyed {
         std::suspend_always final_suspend() noexcept { return {}; }
         void return_void() {}
         void unhandled_exception() { std::terminate(); }
+        void* operator new(std::size_t size) { return ::operator new(size); }
         // The frame is not freed. It starts with the pointer to its resume function, which is replaced with one that aborts.
         void operator delete(void* frame) { *static_cast<void (**)(void*)>(frame) = [](void*) { std::abort(); }; }
     };
