@@ -2,7 +2,7 @@
 
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
-use client::{AbortKind, CommitToken, Entry, Error, Hint, PdError, WatchError};
+use client::{CommitToken, Entry, Error, ErrorCode, Hint, PdError, WatchError};
 use serde::Serialize;
 
 use crate::response::{self, Data, EntryView};
@@ -35,6 +35,8 @@ struct Details {
     code: Code,
     message: String,
     retryable: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    reason: Option<&'static str>,
     #[serde(skip_serializing_if = "String::is_empty")]
     field: String,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -71,9 +73,9 @@ impl Code {
         match (error.hint(), error.abort_kind(), error) {
             // The cause of an unknown outcome can be any other error.
             (Hint::Undetermined, ..) => Code::Undetermined,
-            (_, Some(AbortKind::BelowSafePoint | AbortKind::BrokenHistory), _) => Code::TooOld,
-            (_, Some(AbortKind::NoGrant), _) => Code::Denied,
-            (Hint::Retry, ..) | (_, Some(AbortKind::StoreFailure), _) => Code::Unavailable,
+            (_, Some(ErrorCode::BelowSafePoint | ErrorCode::BrokenHistory), _) => Code::TooOld,
+            (_, Some(ErrorCode::NoGrant), _) => Code::Denied,
+            (Hint::Retry, ..) | (_, Some(ErrorCode::StoreFailure), _) => Code::Unavailable,
             (Hint::RetryTransaction, ..) => Code::Conflict,
             (.., Error::Rpc { status, .. }) if status.code() == tonic::Code::PermissionDenied => Code::Denied,
             (.., Error::Rpc { status, .. }) if status.code() == tonic::Code::OutOfRange => Code::TooLarge,
@@ -89,6 +91,7 @@ impl Failure {
             code,
             message: message.into(),
             retryable: matches!(code, Code::Unavailable | Code::Conflict),
+            reason: None,
             field: String::new(),
             key: None,
             token: None,
@@ -173,9 +176,12 @@ impl From<Error> for Failure {
         let code = Code::of(&error);
         let mut failure = match &error {
             // The client's own text would add advice about its options.
-            Error::Refused { message } => Failure::new(code, message),
+            Error::Refused { message } => Failure::new(code, ErrorCode::detach(message).0),
             _ => Failure::new(code, base::log::chain(&error).to_string()),
         };
+        failure.error.reason = Some(error.code())
+            .filter(|code| *code != ErrorCode::Other)
+            .map(ErrorCode::name);
         failure.error.token = error.token().map(ToString::to_string);
         if let Error::WriteConflict { key, .. } = error {
             failure.error.key = Some(Data(key));
@@ -203,6 +209,16 @@ impl From<WatchError> for Failure {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_code_of_a_store_decides_and_becomes_the_reason() {
+        let message = ErrorCode::NoGrant.attach("any text");
+        let details = Failure::from(Error::Refused { message }).error;
+        assert_eq!(
+            (details.code, details.reason, details.message.as_str()),
+            (Code::Denied, Some("no_grant"), "any text")
+        );
+    }
 
     #[test]
     fn an_unknown_outcome_stays_unknown_whatever_its_cause() {

@@ -108,6 +108,24 @@ fn a_commit_fails_if_and_only_if_a_read_has_changed() {
 }
 
 #[test]
+fn a_commit_validates_many_keys_with_few_requests() {
+    let (cluster, api) = start();
+    let reads = Vec::from_iter((0..300).map(|n| json!({"key": format!("b/{n:03}")})));
+    // In the region of the reads, and in the other.
+    for total in ["a", "z"] {
+        let commit = |ts| json!({"ts": ts, "reads": reads, "mutations": [put(total, "")]});
+        let [stale, current] = [(); 2].map(|()| api.must_put("b/299", total));
+        assert_eq!(api.must_fail("commit", commit(stale), "conflict")["key"], "b/299");
+        api.must("commit", commit(current));
+    }
+    let served = |rpc: &str| cluster.nodes[0].metric(&format!("ferrite_server_request_seconds_count{{rpc=\"{rpc}\"}}"));
+    cluster
+        .wait_until("the metrics have the last commit", || served("kv_commit") > 0.0)
+        .expect("in time");
+    assert!(served("kv_scan") + served("kv_get") + served("kv_batch_get") < 100.0);
+}
+
+#[test]
 fn a_token_settles_its_write_in_any_order_of_arrival() {
     let (_cluster, api) = start();
     let add = |key: &str, amount: i64| json!({"op": "add", "key": key, "amount": amount});

@@ -27,7 +27,7 @@ use crate::injected_bugs::{self, Bug};
 use crate::txn::key_error::KeyFailure;
 use crate::txn::txn_status::{PrimaryStatus, TxnOutcome, of_status};
 use crate::txn::{Core, Outcome, Snapshot, Transaction, TxnClient};
-use crate::{CommitToken, Error};
+use crate::{CommitToken, Error, ErrorCode};
 
 /// The timestamps of a token. Another number needs another version of the text form.
 const TIMESTAMPS: u32 = 12;
@@ -99,8 +99,8 @@ impl Core {
             Found::Ended(_) if injected_bugs::on(Bug::TokenClaimedTwice) => {}
             Found::Ended(_) | Found::Locked(_) => return Ok(None),
             Found::Denied => {
-                let message = "permission denied: the client has no grant to write the key of the commit token".into();
-                return Err(Error::Refused { message });
+                let message = "permission denied: the client has no grant to write the key of the commit token";
+                return Err(Error::refused(ErrorCode::NoGrant, message));
             }
         }
         // This fails if GC or a break in history may have removed an earlier claim.
