@@ -154,6 +154,10 @@ fn prepare(command: &mut Command, on_death: Signal) {
 
 /// Handles the signals that would end this process, and yields those that its children do not get by themselves.
 fn signals_to_forward() -> Result<impl Stream<Item = Signal> + Unpin> {
+    if !io::stdin().is_terminal() {
+        // Ctrl-Z would pause the renewals, but not the command, which has its own process group.
+        drop(listen(Signal::TSTP)?);
+    }
     let mut streams = Vec::new();
     for signal in [Signal::TERM, Signal::INT, Signal::QUIT, Signal::HUP] {
         // `nohup` must keep protecting the command.
