@@ -12,7 +12,7 @@ use client::{
     Applied, Check, CommitToken, Entry, Error, Hint, Isolation, KeyRange, LeaseOptions, Mutation, Outcome, RunOptions, RunStep,
     ScanOptions, Transaction, TxnClient, TxnOptions,
 };
-use futures::future::{join, join_all};
+use futures::future::{BoxFuture, join, join_all};
 use futures::{FutureExt, TryStreamExt};
 use history::Txn;
 use parking_lot::Mutex;
@@ -210,7 +210,7 @@ impl Worker {
             let request = self
                 .client
                 .apply_with(checks.clone(), mutations.clone(), reads.clone(), Some(token));
-            sleep(delay).then(move |()| request)
+            after(delay, request.boxed())
         };
         let (responses, settled) = match self.job.delivery {
             Delivery::Direct | Delivery::Once => match send(Duration::ZERO).await {
@@ -218,9 +218,7 @@ impl Worker {
                 response => return response.map(ending_of),
             },
             Delivery::Twice(delay) => (join_all([Duration::ZERO, delay].map(send)).await, self.settle(token).await),
-            Delivery::Abandoned(delay) => {
-                join(join_all([send(self.job.pause)]), sleep(delay).then(|()| self.settle(token))).await
-            }
+            Delivery::Abandoned(delay) => join(join_all([send(self.job.pause)]), after(delay, self.settle(token).boxed())).await,
         };
         let mut endings = Vec::from_iter(responses.into_iter().flatten().map(ending_of));
         let commit_ts = |ending: &Ending| match ending {
@@ -448,6 +446,11 @@ async fn read_sessions(txn: &mut Transaction, reading: Reading) -> Result<Vec<(&
         None => Condition::Absent,
     };
     Ok(keys.into_iter().map(|key| (key, state(key))).collect())
+}
+
+async fn after<T>(delay: Duration, work: BoxFuture<'_, T>) -> T {
+    sleep(delay).await;
+    work.await
 }
 
 fn find<'a>(entries: &'a [Entry], key: &str) -> Option<&'a Entry> {
