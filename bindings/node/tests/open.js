@@ -22,7 +22,7 @@ async function operate(operation, line, signal) {
   const on = handles.get(line.on)
   const keyOf = (text) => (text === undefined ? undefined : line.tuple === 'true' ? tuple.unpack(bytes(text)) : bytes(text))
   const [key, value] = [keyOf(line.key ?? ''), bytes(line.value)]
-  const range = { prefix: keyOf(line.prefix), start: bytes(line.start), end: bytes(line.end), signal }
+  const range = line.prefix ? { prefix: keyOf(line.prefix), signal } : { start: bytes(line.start), end: bytes(line.end), signal }
   const given = options(line.options, signal)
   const keep = async (handle) => void handles.set(line.as, await handle)
   const verb = operation.split('.').at(-1)

@@ -128,7 +128,7 @@ public record Open(String verb, Map<String, String> line) {
     }
 
     private ScanOptions scanOptions() {
-        ScanOptions keys = ScanOptions.prefix(key("prefix")).from(key("start")).before(key("end"));
+        ScanOptions keys = line.containsKey("prefix") ? ScanOptions.prefix(key("prefix")) : ScanOptions.range(key("start"), key("end"));
         return new ScanOptions(keys.start(), keys.end(), number("limit"), flag("reverse"), flag("keys_only"));
     }
 
