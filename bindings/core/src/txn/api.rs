@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use client::{Applied, Check, Database, Error, Isolation, Mutation, TxnClient};
 
+use super::queue::{Obstacle, Turn};
 use crate::{Class, Expiry, Failure};
 
 #[derive(Clone)]
@@ -77,14 +78,28 @@ impl Rules {
         }
     }
 
-    /// Under `open`, every conflict has the same class, and the program cannot excuse a failure by seeing it.
-    pub fn report(self, failure: impl Into<Failure>) -> Failure {
-        let mut failure: Failure = failure.into();
-        if self == Rules::Open {
-            failure.receipt = None;
-            if failure.is_conflict() {
-                failure.class = Class::Conflict;
-            }
+    /// Records that a call was rejected. Under `open`, the program cannot excuse that by seeing the failure.
+    pub fn reject(self, turn: &Turn, failure: Failure) -> Failure {
+        if self == Rules::Tikv {
+            return turn.reject(failure);
+        }
+        turn.obstruct(Obstacle::Failed(Box::new(Failure::failed_write(&failure.message))));
+        failure
+    }
+
+    /// Returns what fails the commit until a rollback to a savepoint has completed.
+    pub fn unfinished_rollback(self) -> Obstacle {
+        match self {
+            Rules::Open => Obstacle::Failed(Box::new(Failure::in_flight())),
+            Rules::Tikv => Obstacle::UnfinishedRollback,
+        }
+    }
+
+    /// Under `open`, every conflict has the same class.
+    pub fn report(self, error: Error) -> Failure {
+        let mut failure = Failure::from(error);
+        if self == Rules::Open && failure.is_conflict() {
+            failure.class = Class::Conflict;
         }
         failure
     }

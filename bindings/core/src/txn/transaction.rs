@@ -209,7 +209,9 @@ impl Txn {
     /// [`Reply::Done`].
     pub fn rollback_to(&self, number: u64) -> impl Future<Output = Outcome> + Send + use<> {
         let (txn, turn) = (self.clone(), self.join(Access::Exclusive, None));
-        let turn = turn.inspect(|turn| turn.obstruct(Obstacle::UnfinishedRollback));
+        if let (Ok(shared), Ok(turn)) = (self.0.get(), &turn) {
+            turn.obstruct(shared.rules.unfinished_rollback());
+        }
         async move {
             let (shared, mut turn) = (txn.0.get()?, turn?);
             let mut state = shared.enter(&mut turn).await;
@@ -219,7 +221,7 @@ impl Txn {
             let transaction = transaction.as_mut().ok_or_else(Failure::closed)?;
             let Some((savepoint, created)) = usize::try_from(number).ok().and_then(|number| savepoints.get(number)) else {
                 let failure = Failure::configuration(format!("savepoint {number} does not exist"));
-                return Err(shared.rules.report(turn.reject(failure)));
+                return Err(shared.rules.reject(&turn, failure));
             };
             transaction.rollback_to(savepoint);
             shared.queue.undo(*created..=turn.number);
@@ -339,7 +341,7 @@ impl Txn {
                 let mut state = shared.enter(&mut turn).await;
                 let write = turn.write.take().expect("the turn was created with a write");
                 match write(state.transaction.as_mut().ok_or_else(Failure::closed)?).await {
-                    Err(error) if error.is_rejection() && shared.rules == Rules::Tikv => Err(turn.reject(error.into())),
+                    Err(error) if error.is_rejection() => Err(shared.rules.reject(&turn, error.into())),
                     outcome => outcome.map_err(|error| shared.rules.report(error)),
                 }
             });
