@@ -17,6 +17,8 @@ const (
 	// Two probes of a subject are at least this far apart, in commits and in time.
 	turnProbeCommits  = 16
 	turnProbeInterval = 250 * time.Millisecond
+	// A slow attempt counts as a further commit for each such time, because the others would wait too long for its probe.
+	timePerCommit = 25 * time.Millisecond
 )
 
 var streakSeed = maphash.MakeSeed()
@@ -77,7 +79,7 @@ func (h *heat) onReader(subject string) {
 }
 
 // onCommit notes a commit without a turn.
-func (h *heat) onCommit(subject string) (isProbeDue bool) {
+func (h *heat) onCommit(subject string, attempt time.Duration) (isProbeDue bool) {
 	hash := maphash.String(streakSeed, subject)
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -89,7 +91,7 @@ func (h *heat) onCommit(subject string) (isProbeDue bool) {
 		slot.commits--
 		return false
 	}
-	slot.commits = min(slot.commits+1, turnProbeCommits)
+	slot.commits = min(slot.commits+1+int(attempt/timePerCommit), turnProbeCommits)
 	if isProbeDue = slot.commits == turnProbeCommits && time.Since(slot.since) >= turnProbeInterval; isProbeDue {
 		slot.commits = 0
 	}

@@ -74,6 +74,9 @@ func (db *DB) Run(ctx context.Context, function func(txn *Txn) error) error {
 		conflict := asKind(err, ErrConflict)
 		if conflict == nil {
 			seat.leave()
+		} else if seat.turn != nil {
+			// The others would wait for a long pause too.
+			pause = backoff{}
 		}
 		if pause.wait(attempts) && conflict != nil {
 			seat.afterConflict(txn, conflict.Key)
@@ -108,7 +111,7 @@ func (s *seat) beforeCommit(subjects []string) bool {
 		return !s.wait(s.attempts, subjects[i])
 	}
 	for _, subject := range subjects {
-		if s.turns.heat.onCommit(subject) {
+		if s.turns.heat.onCommit(subject, time.Since(s.attemptBegan)) {
 			close(s.turns.enter(subject, termMin).ended)
 		}
 	}

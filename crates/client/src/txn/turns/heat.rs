@@ -16,6 +16,8 @@ const SUBJECTS_MAX: usize = 1024;
 /// Two probes of a subject are at least this far apart, in commits and in time.
 const PROBE_COMMITS: u32 = 16;
 const PROBE_INTERVAL: Duration = Duration::from_millis(250);
+/// A slow attempt counts as a further commit for each such time, because the others would wait too long for its probe.
+const TIME_PER_COMMIT: Duration = Duration::from_millis(25);
 
 #[derive(Default)]
 pub(super) struct Heat {
@@ -69,8 +71,8 @@ impl Heat {
         }
     }
 
-    /// Notes a commit without a turn. Returns true if a probe is due.
-    pub fn on_commit(&mut self, subject: &Bytes, now: MonoTime) -> bool {
+    /// Notes a commit without a turn, and when its attempt began. Returns true if a probe is due.
+    pub fn on_commit(&mut self, subject: &Bytes, began: MonoTime, now: MonoTime) -> bool {
         let mut hasher = DefaultHasher::new();
         hasher.write(subject);
         let hash = hasher.finish();
@@ -82,7 +84,8 @@ impl Heat {
             streak.commits -= 1;
             return false;
         }
-        streak.commits = PROBE_COMMITS.min(streak.commits + 1);
+        let further = now.since(began).div_duration_f32(TIME_PER_COMMIT) as u32;
+        streak.commits = PROBE_COMMITS.min(further.saturating_add(streak.commits + 1));
         let is_due = streak.commits == PROBE_COMMITS && now >= streak.since + PROBE_INTERVAL;
         if is_due {
             streak.commits = 0;
@@ -112,13 +115,20 @@ mod tests {
     }
 
     #[test]
+    fn a_slow_winner_probes_at_its_second_commit() {
+        let mut heat = Heat::default();
+        let probes = [0, 500].map(|began| heat.on_commit(&"a".into(), at(began), at(began + 500)));
+        assert_eq!(probes, [false, true]);
+    }
+
+    #[test]
     fn only_a_recurring_subject_is_probed_and_memory_is_limited() {
         let (mut heat, mut probes) = (Heat::default(), 0);
         for millis in 0..1100 {
             let unique = &Bytes::from(millis.to_string());
             heat.on_wait(unique, at(0));
-            assert!(!heat.on_commit(unique, at(millis)));
-            probes += u32::from(heat.on_commit(&"a".into(), at(millis)));
+            assert!(!heat.on_commit(unique, at(millis), at(millis)));
+            probes += u32::from(heat.on_commit(&"a".into(), at(millis), at(millis)));
         }
         assert_eq!((probes, heat.hot.len()), (4, SUBJECTS_MAX));
     }

@@ -104,8 +104,9 @@ impl Seat {
         if let Some(subject) = self.hot(subjects) {
             return !Box::pin(self.wait(subject, left)).await;
         }
+        let began = self.state.lock().attempt_began;
         for subject in subjects.iter() {
-            let is_probe_due = self.core.turns.lock().heat.on_commit(subject, runtime::now());
+            let is_probe_due = self.core.turns.lock().heat.on_commit(subject, began, runtime::now());
             if is_probe_due {
                 drop(self.core.queue_for_turn(subject, TERM_MIN));
             }
