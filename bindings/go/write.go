@@ -43,7 +43,7 @@ func (db *DB) write(ctx context.Context, request writeRequest, markerPrefix []by
 		}
 		applied, err = t.sendIdentified(call, request, markerPrefix)
 		if errors.Is(err, ErrTooOld) {
-			// A range deletion or a restore may have outdated the spare tokens.
+			// A break in history, such as a restore, may have outdated the spare tokens.
 			t.tokens.clear()
 			applied, err = t.sendIdentified(call, request, markerPrefix)
 		}

@@ -96,13 +96,14 @@ func TestTokensReplaceMarkersAndComeWithResponses(t *testing.T) {
 	equal(t, fetched.Load() < 10, true)
 }
 
-func TestTokenFromBeforeARangeDeletionIsReplaced(t *testing.T) {
+func TestTokenFromBeforeARestoreIsReplaced(t *testing.T) {
 	t.Parallel()
 	server := ferritetest.Start(t)
 	var writes atomic.Int32
 	db := open(t, "", proxy(t, server, func(m *message) {
 		if m.isWrite() && writes.Add(1) == 1 {
-			must(ctl(t, "--pd-addr="+server.Endpoint, "del-range", "--txn", "--prefix=n", "--yes").Output())
+			m.answer(http.StatusGone, `{"error": {"code": "too_old", "retryable": false}}`)
+			return
 		}
 		m.forward()
 	}))
