@@ -208,16 +208,22 @@ class BothApis(Case):
                     self.assertEqual(parameters(getattr(getattr(aio, kind), name)), parameters(method), name)
 
     async def test_a_commit_that_yields_to_a_lock_is_a_conflict(self) -> None:
+        db = ferrite_client.open(ENDPOINT, deadline=TIMEOUT_SECONDS)
+
         def blocking() -> None:
-            with ferrite_client.open(ENDPOINT, deadline=TIMEOUT_SECONDS) as db, db.begin() as txn:
+            with db.begin() as txn:
                 # Each value fills a request. A commit that has locked one key must not wait for the other.
                 for name in "free", "locked":
                     txn.put(self.key(name), bytes(1 << 20))
 
         async with self.db.begin(pessimistic=True) as older:
             await older.put(self.key("locked"), "older")
-            with self.assertRaises(ConflictError) as released:
-                await asyncio.to_thread(blocking)
+            younger = asyncio.create_task(asyncio.to_thread(blocking))
+            # It yields once it has found the lock's holder alive, and then waits for that transaction to end.
+            while "kv_check_txn_status" not in db.metrics() and not younger.done():
+                await asyncio.sleep(0.01)
+        with self.assertRaises(ConflictError) as released:
+            await younger
         error = pickle.loads(pickle.dumps(released.exception))
         self.assertIsInstance(error, AbortedError)
         self.assertEqual((error.kind, error.reason, error.retryable), ("aborted", "conflict", True))
