@@ -85,6 +85,10 @@ pub fn run(setup: &Setup) -> Result<bool> {
         for participant in exempt {
             table.exempt(&case.name, &participant.runner.language);
         }
+        if running.is_empty() {
+            table.add(&case.name, BTreeMap::new());
+            continue;
+        }
         let outcomes = run_case(setup, &mut cluster, running, case)?;
         let failed = outcomes.values().flatten().count();
         match failed {
