@@ -76,6 +76,22 @@ impl Drop for Busy {
     }
 }
 
+/// Counts in `Shell::range_deletions` until it is dropped.
+struct RangeDeletion(Arc<Shell>);
+
+impl RangeDeletion {
+    fn begin(shell: &Arc<Shell>) -> RangeDeletion {
+        shell.range_deletions.fetch_add(1, Ordering::SeqCst);
+        RangeDeletion(shell.clone())
+    }
+}
+
+impl Drop for RangeDeletion {
+    fn drop(&mut self) {
+        self.0.range_deletions.fetch_sub(1, Ordering::SeqCst);
+    }
+}
+
 impl Shell {
     pub fn start(
         kv: Arc<dyn Kv>,
@@ -245,12 +261,11 @@ impl Shell {
             return self.replicate(stripe, write, None);
         };
         let (shell, stamper) = (self.clone(), stamper.clone());
-        self.range_deletions.fetch_add(1, Ordering::SeqCst);
+        let deletion = RangeDeletion::begin(self);
         self.spawner.spawn(async move {
             match stamper.stamp(&mut write.ctx, write.deadline).await {
-                Ok(stamp) => shell.replicate(stripe, write, Some(stamp)),
+                Ok(stamp) => shell.replicate(stripe, write, Some((stamp, deletion))),
                 Err(error) => {
-                    shell.range_deletions.fetch_sub(1, Ordering::SeqCst);
                     let (task, result, stages) = (write.task, Err(error), Default::default());
                     shell.on(stripe, Event::Written { task, result, stages });
                 }
@@ -258,13 +273,10 @@ impl Shell {
         });
     }
 
-    fn replicate(self: &Arc<Self>, stripe: usize, write: WriteTask, stamp: Option<Stamp>) {
+    fn replicate(self: &Arc<Self>, stripe: usize, write: WriteTask, stamp: Option<(Stamp, RangeDeletion)>) {
         let (shell, task, submitted) = (self.clone(), write.task, runtime::now());
         let reply = move |result| {
-            if let Some(stamp) = stamp {
-                drop(stamp);
-                shell.range_deletions.fetch_sub(1, Ordering::SeqCst);
-            }
+            drop(stamp);
             let stages = WriteTimes::current().stages(submitted);
             shell.on(stripe, Event::Written { task, result, stages });
         };
