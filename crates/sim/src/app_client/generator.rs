@@ -91,7 +91,7 @@ impl Generator {
             ),
         };
         let operand = rng.between(0, 100) as i64;
-        let work = match rng.below(28) {
+        let work = match rng.below(30) {
             0..=2 => Work::Apply(Intent::of([(COUNTERS[0], add.1)])),
             3 | 22 => Work::Apply(Intent::of([put, add])),
             4 => {
@@ -117,6 +117,7 @@ impl Generator {
                 let is_upper = session >= SESSIONS_BOUNDARY;
                 Work::ReadAndRun(Reading::Half { is_upper }, Intent::of([put]))
             }
+            26 | 27 => Work::RaceLease(Intent::of([(SESSIONS[3], put.1)]).only_if(LEASE, Condition::Absent)),
             18 => Work::Leased {
                 ttl: Duration::from_millis(100 + ttl_ms),
                 intent: Intent::of([if rng.chance(0.5) { add } else { put }]),

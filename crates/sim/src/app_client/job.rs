@@ -74,6 +74,8 @@ pub enum Work {
         intent: Intent,
         is_batch: bool,
     },
+    /// Commits a transaction while it acquires the lock, so that both requests reach the store at about the same time.
+    RaceLease(Intent),
     /// Deletes the sessions with `run`.
     DeleteRange,
     /// Takes a timestamp, waits, and reads all keys at it.
@@ -168,11 +170,8 @@ impl Worker {
                     self.run().await
                 }
             }
-            Work::Commit(_) => {
-                let mut txn = self.client.begin(self.job.options.txn.clone());
-                self.attempt(&mut txn).await?;
-                txn.commit().await.map(Ending::committed)
-            }
+            Work::Commit(_) => self.commit(self.job.options.txn.clone()).await,
+            Work::RaceLease(_) => Box::pin(self.race_lease()).await,
             Work::Read { after } => {
                 sleep(*after).await;
                 self.read_all(begun).await
@@ -247,6 +246,23 @@ impl Worker {
         self.deliver(Vec::new(), &intent.writes, Some((ts, ranges))).await
     }
 
+    async fn commit(&self, options: TxnOptions) -> Result<Ending, Error> {
+        let mut txn = self.client.begin(options);
+        self.attempt(&mut txn).await?;
+        txn.commit().await.map(Ending::committed)
+    }
+
+    async fn race_lease(&self) -> Result<Ending, Error> {
+        let commit = async {
+            // An acquisition begins with the same read.
+            self.client.get_entry(LEASE).await?;
+            self.commit(TxnOptions::default()).await
+        };
+        futures::future::join(self.client.try_lock(LEASE, LeaseOptions::new(self.job.deadline)), commit)
+            .await
+            .1
+    }
+
     /// Keeps scanning the sessions for a while, which pushes the commits of their writers.
     async fn push_commits(&self) {
         let scan = || async {
@@ -289,7 +305,11 @@ impl Worker {
     async fn attempt(&self, txn: &mut Transaction) -> Result<Ts, Error> {
         match &self.job.work {
             Work::Script { script, .. } => self.attempt_script(txn, script).await?,
-            Work::Run(intent) | Work::Commit(intent) | Work::ReadAndRun(_, intent) | Work::Leased { intent, .. } => {
+            Work::Run(intent)
+            | Work::Commit(intent)
+            | Work::RaceLease(intent)
+            | Work::ReadAndRun(_, intent)
+            | Work::Leased { intent, .. } => {
                 let mut intent = self.guarded(intent);
                 intent.checks.iter().for_each(|guard| txn.guard(check(guard)));
                 if let Work::ReadAndRun(reading, _) = &self.job.work {
