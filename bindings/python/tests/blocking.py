@@ -86,7 +86,7 @@ class Calls(unittest.TestCase):
         async def asynchronous(txn: Transaction[str]) -> None:
             txn.put("invalid", "")
 
-        self.assertRaisesRegex(TypeError, "use TxnClient", db.run, asynchronous)
+        self.assertRaisesRegex(TypeError, "use ferrite_client.aio.open", db.run, asynchronous)
         with self.assertRaises(KeyError), db.begin() as txn:
             txn.put("invalid", "")
             raise KeyError

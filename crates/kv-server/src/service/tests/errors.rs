@@ -142,7 +142,7 @@ async fn requests_of_another_api_version() {
             for request in requests(&context, api) {
                 must_fail(&store, request, |_, text| {
                     let reported = format!(
-                        "store holds data of API {}, but the request uses API version {marked}",
+                        "store holds data of API {}, but the request uses API version {marked} [code=api_version_mismatch]",
                         api.display_name()
                     );
                     assert_eq!(text, reported);
