@@ -57,7 +57,7 @@ async fn run_retries_conflicts_and_then_locks_in_advance() {
     let (fake, client) = start_v1().await;
     let mut conflicts = 0;
     let run = client.run(async |txn| {
-        let is_locked = !fake.mvcc().locks().is_empty();
+        let is_locked = fake.mvcc().locks().iter().any(|(key, _)| key == "h");
         let count = increment(txn, "h").await?;
         if !is_locked {
             conflicts += 1;
