@@ -65,7 +65,7 @@ func (db *DB) Run(ctx context.Context, function func(txn *Txn) error) error {
 				}
 				continue
 			}
-			if _, err = txn.commit(ctx); !Retryable(err) {
+			if _, err = txn.commit(ctx); !needsNewAttempt(err) {
 				return err
 			}
 		} else if readFailure := txn.abort(); readFailure == nil || errors.Is(err, ErrUndetermined) {
@@ -85,6 +85,11 @@ func (db *DB) Run(ctx context.Context, function func(txn *Txn) error) error {
 			return gaveUp(attempts, err)
 		}
 	}
+}
+
+// needsNewAttempt reports whether a new transaction can avoid err. That includes the loss of a snapshot to a restore or to GC.
+func needsNewAttempt(err error) bool {
+	return Retryable(err) || errors.Is(err, ErrTooOld)
 }
 
 // beforeRead precedes a read of keys, or a scan from a key. The seat is nil outside a run.

@@ -3,6 +3,7 @@ package ferrite_test
 import (
 	"context"
 	"fmt"
+	"net/http"
 	"strconv"
 	"sync"
 	"sync/atomic"
@@ -71,5 +72,28 @@ func TestCompetingRunsTakeTurns(t *testing.T) {
 			}
 		}
 		equal(t, sum, total+workers)
+	}
+}
+
+func TestRunStartsAgainAfterARestore(t *testing.T) {
+	t.Parallel()
+	server, ctx := ferritetest.Start(t), t.Context()
+	direct := server.Open(t)
+	for _, route := range []string{"get", "commit"} {
+		must(0, direct.Put(ctx, []byte("q/0"), []byte("0")))
+		var attempts atomic.Int32
+		db := open(t, "", proxy(t, server, func(m *message) {
+			if m.route == route && attempts.Load() == 1 {
+				m.answer(http.StatusGone, `{"error": {"code": "too_old", "reason": "broken_history", "retryable": false}}`)
+			} else {
+				m.forward()
+			}
+		}))
+		is(t, db.Run(ctx, func(txn *ferrite.Txn) error {
+			attempts.Add(1)
+			return errorOf(incrementKey(ctx, txn))
+		}), nil)
+		equal(t, attempts.Load(), 2)
+		equal(t, string(must(direct.Get(ctx, []byte("q/0")))), "1")
 	}
 }

@@ -27,7 +27,7 @@ type Txn struct {
 	scans    []*scanned
 	writes   map[string]wireMutation
 	guards   []wireCheck
-	// readFailure is the last retryable error of a read.
+	// readFailure is the last error of a read that a new attempt can avoid.
 	readFailure error
 }
 
@@ -264,7 +264,7 @@ func (t *Txn) afterRead(err error, record func()) error {
 	if err == nil {
 		return t.whileOpen(record)
 	}
-	if Retryable(err) {
+	if needsNewAttempt(err) {
 		_ = t.whileOpen(func() { t.readFailure = err })
 	}
 	return err
