@@ -70,11 +70,12 @@ pub async fn run(
         is_stopped |= signal == STOP;
         let _may_have_exited = kill_process(id, signal);
     };
+    // A supervisor that has failed or was killed can leave workers behind.
+    while !descendants.running().is_empty() {
+        descendants.signal(Signal::KILL);
+        sleep(KILL_INTERVAL).await;
+    }
     let Some(code) = status.code() else {
-        while !descendants.running().is_empty() {
-            descendants.signal(Signal::KILL);
-            sleep(KILL_INTERVAL).await;
-        }
         bail!("the command was killed, because its supervisor ended with {status}");
     };
     Ok((!is_stopped).then(|| ExitCode::from(code as u8)))
