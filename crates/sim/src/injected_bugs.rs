@@ -13,7 +13,7 @@ const FIRST_SEEDS: &[(&str, u64)] = &[
     ("delete-collected-alone", 38),
     ("election-ignores-sync-time", 13),
     ("expired-lock-awaited", 87),
-    ("expiry-uncovers-older-value", 10),
+    ("expiry-uncovers-older-value", 12),
     ("fair-insert-unchecked", 113),
     ("fair-lock-not-taken", 120),
     ("feed-ignores-wakes", 52),
