@@ -1,5 +1,6 @@
 //! Parses the command line, merges it with the configuration file, and runs the command.
 
+mod default_config;
 mod key_text;
 
 use std::ffi::OsString;
@@ -151,6 +152,9 @@ pub struct ServerArgs {
     /// Configuration file (TOML); docs/reference/configuration.md lists the options.
     #[arg(long, value_name = "FILE", env = "FERRITE_CONFIG", help_heading = "Configuration")]
     config: Option<PathBuf>,
+    /// The container image's configuration file, for a command without --config, --addr and --pd-addr.
+    #[arg(long, value_name = "FILE", env = "FERRITE_DEFAULT_CONFIG", hide = true)]
+    default_config: Option<PathBuf>,
     /// Validate the configuration, print all errors, and exit.
     #[arg(long, help_heading = "Configuration")]
     check_config: bool,
@@ -288,12 +292,17 @@ fn parse(mut args: Vec<OsString>) -> Result<Cli, clap::Error> {
 
 fn run(command: Command) -> anyhow::Result<ExitCode> {
     match command {
-        Command::Server(args) => server(
-            args.check_config,
-            args.print_config,
-            args.config.clone(),
-            Arc::new(move || args.clone().into_config()),
-        ),
+        Command::Server(mut args) => {
+            if let Some(warning) = default_config::select(&mut args) {
+                eprintln!("{warning}");
+            }
+            server(
+                args.check_config,
+                args.print_config,
+                args.config.clone(),
+                Arc::new(move || args.clone().into_config()),
+            )
+        }
         Command::TikvServer(args) => server(
             args.common.config_check,
             args.common.print_config,
