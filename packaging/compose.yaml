@@ -1,4 +1,4 @@
-# A three-node development cluster without TLS. See docs/operate/install.md.
+# A three-node development cluster without TLS. See docs/operate/container.md.
 name: ferrite
 
 x-node: &node
