@@ -18,7 +18,8 @@ pdMembers: 3
 config: {}
 
 tls:
-  # A Secret with ca.crt, tls.crt and tls.key. All pods share the certificate, which must be valid for *.NAME.NAMESPACE.svc.
+  # A Secret with ca.crt, tls.crt and tls.key. All pods share the certificate, which must be valid for *.NAME.NAMESPACE.svc,
+  # and for each name under which clients dial the Service NAME-entry, such as NAME-entry.NAMESPACE.svc.
   secretName: ""
   # The common name of that certificate.
   nodeName: ferrite-node
@@ -49,6 +50,22 @@ resources:
     memory: 4Gi
   limits:
     memory: 4Gi
+
+# The resources of the jobs that drain stores, finish an upgrade and take backups.
+jobResources:
+  requests:
+    cpu: 100m
+    memory: 256Mi
+  limits:
+    memory: 2Gi
+
+# The user of all pods.
+user:
+  id: 999
+  # This group also owns the volumes.
+  groupId: 999
+  # Set neither ID, for a cluster that assigns them, such as OpenShift.
+  assignedByCluster: false
 
 placement:
   # Keep the pods on different machines. Turn it off only for experiments.

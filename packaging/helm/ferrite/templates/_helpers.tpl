@@ -66,9 +66,13 @@ serviceAccountName: {{ include "ferrite.name" . }}
 enableServiceLinks: false
 securityContext:
   runAsNonRoot: true
-  runAsUser: 999
-  runAsGroup: 999
-  fsGroup: 999
+  {{- /* Values that are reused from an earlier chart lack the defaults. */}}
+  {{- $user := default dict .Values.user }}
+  {{- if not $user.assignedByCluster }}
+  runAsUser: {{ dig "id" 999 $user | int }}
+  runAsGroup: {{ dig "groupId" 999 $user | int }}
+  fsGroup: {{ dig "groupId" 999 $user | int }}
+  {{- end }}
   fsGroupChangePolicy: OnRootMismatch
   seccompProfile: { type: RuntimeDefault }
 imagePullSecrets: {{ toJson .Values.image.pullSecrets }}
@@ -99,6 +103,13 @@ securityContext:
   allowPrivilegeEscalation: false
   readOnlyRootFilesystem: true
   capabilities: { drop: [ALL] }
+{{- end }}
+
+{{/* A namespace with a quota rejects a container without resources. Values that are reused from an earlier chart lack these. */}}
+{{- define "ferrite.jobContainer" -}}
+{{- $resources := dict "requests" (dict "cpu" "100m" "memory" "256Mi") "limits" (dict "memory" "2Gi") -}}
+{{ include "ferrite.container" . }}
+resources: {{ default $resources .Values.jobResources | toJson }}
 {{- end }}
 
 {{- define "ferrite.mounts" -}}

@@ -1,5 +1,5 @@
 {{- define "ferrite.backupContainer" -}}
-{{ include "ferrite.container" . }}
+{{ include "ferrite.jobContainer" . }}
 env:
   - { name: JOB_NAME, valueFrom: { fieldRef: { fieldPath: "metadata.labels['batch.kubernetes.io/job-name']" } } }
   {{- include "ferrite.env" . | nindent 2 }}

@@ -15,6 +15,13 @@
 {{- fail (printf "podLabels sets %s, by which the chart selects its pods; use another label" $key) }}
 {{- end }}
 {{- end }}
+{{- $user := default dict .Values.user }}
+{{- if lt (dig "id" 999 $user | int) 1 }}
+{{- fail (printf "user.id is %v; use a number above 0, because the pods must not run as root" $user.id) }}
+{{- end }}
+{{- if not (regexMatch "^[0-9]+$" (dig "groupId" 999 $user | toJson | trimAll "\"")) }}
+{{- fail (printf "user.groupId is %v; use a number" $user.groupId) }}
+{{- end }}
 {{- $pods := list }}
 {{- range until (int .Values.replicas) }}
 {{- $pods = append $pods (printf "%s-%d" (include "ferrite.name" $) .) }}

@@ -20,7 +20,7 @@ spec:
       restartPolicy: Never
       containers:
         - name: finish
-          {{- include "ferrite.container" . | nindent 10 }}
+          {{- include "ferrite.jobContainer" . | nindent 10 }}
           command: [ferrite, ctl, upgrade, finish, --yes, --wait, {{ printf "%ds" $seconds | quote }}]
           env: {{- include "ferrite.env" . | nindent 12 }}
           volumeMounts: {{- include "ferrite.mounts" . | nindent 12 }}

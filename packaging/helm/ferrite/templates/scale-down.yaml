@@ -21,7 +21,7 @@ spec:
       restartPolicy: Never
       containers:
         - name: drain
-          {{- include "ferrite.container" . | nindent 10 }}
+          {{- include "ferrite.jobContainer" . | nindent 10 }}
           command: [bash, /run/ferrite/config/scale-down.sh, {{ int .Values.replicas | quote }}]
           env:
             - { name: DOMAIN, value: {{ include "ferrite.domain" . | quote }} }

@@ -53,6 +53,7 @@ spec:
           command: [bash, /run/ferrite/config/start.sh]
           env:
             - { name: POD_NAME, valueFrom: { fieldRef: { fieldPath: metadata.name } } }
+            - { name: POD_IPS, valueFrom: { fieldRef: { fieldPath: status.podIPs } } }
             - { name: NODE_NAME, valueFrom: { fieldRef: { fieldPath: spec.nodeName } } }
             - { name: POD_HOST, value: "$(POD_NAME).{{ include "ferrite.domain" . }}" }
             - { name: FERRITE_CONFIG, value: /run/ferrite/config/ferrite.toml }
