@@ -1,54 +1,28 @@
-"""etcd, kube-apiserver and kube-controller-manager, on a bridge in the test's own network namespace."""
+"""etcd, kube-apiserver and kube-controller-manager, on the bridge of the containers."""
 
 import json
 import os
 import secrets
 import ssl
 import subprocess
-import time
 import urllib.error
 import urllib.request
 
-ADDRESS = "10.77.0.1"
+from containers import ADDRESS, eventually, run
+
 PORT = 6443
-BRIDGE = "pods"
-CONTROLLERS = "statefulset,job,disruption,serviceaccount,garbagecollector"
-TIMEOUT = 300
-
-
-def run(*command, **options):
-    """Returns the output of a command that must succeed."""
-    result = subprocess.run([str(word) for word in command], capture_output=True, text=True, check=False, **options)
-    if result.returncode != 0:
-        raise AssertionError(f"{command} exited with {result.returncode}:\n{result.stdout}{result.stderr}")
-    return result.stdout
-
-
-def eventually(what, attempt):
-    """Repeats `attempt` until it returns a true value."""
-    deadline = time.monotonic() + TIMEOUT
-    while not (value := attempt()):
-        assert time.monotonic() < deadline, f"timed out: {what}"
-        time.sleep(0.5)
-    return value
+CONTROLLERS = "statefulset,job,disruption,serviceaccount,garbagecollector,resourcequota"
 
 
 class ControlPlane:
     def __init__(self, directory):
-        assert os.getpid() == 1, "run `cargo xtask test --helm`, which creates the namespaces"
         self.directory, self.token, self.processes = directory, secrets.token_hex(), []
-        run("ip", "link", "set", "lo", "up")
-        run("ip", "link", "add", BRIDGE, "address", "02:00:00:00:00:01", "up", "type", "bridge")
-        run("ip", "address", "add", f"{ADDRESS}/24", "dev", BRIDGE)
-
         run("ferrite", "ctl", "certificates", "--dir", directory, f"apiserver=kubernetes.default.svc,{ADDRESS}")
         self.ca, cert, key = (directory / name for name in ("ca.pem", "apiserver.pem", "apiserver.key"))
         (directory / "tokens").write_text(f"{self.token},admin,admin,system:masters\n")
         self.url = f"https://{ADDRESS}:{PORT}"
         tls = urllib.request.HTTPSHandler(context=ssl.create_default_context(cafile=self.ca))
         self.opener = urllib.request.build_opener(urllib.request.ProxyHandler({}), tls)
-        for name in [name for name in os.environ if name.lower().endswith("_proxy")]:
-            del os.environ[name]
         os.environ["KUBECONFIG"] = str(self._write_kubeconfig())
         os.environ["KUBECACHEDIR"] = str(directory / "cache")
 

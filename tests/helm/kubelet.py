@@ -1,33 +1,35 @@
-"""A stand-in for the scheduler, the kubelet and DNS, which runs the containers of each pod as processes.
+"""A stand-in for the scheduler, the kubelet and DNS, which runs the containers of each pod from the image, with runc.
 
-Each pod gets a new IP address, and network and mount namespaces of its own. Images, users and resource limits are ignored.
+Each pod gets a new IP address, and each container the user, file modes and memory limit of its specification. CPU requests and
+seccomp profiles are ignored.
 """
 
 import base64
 import datetime
-import itertools
+import math
 import os
 import re
-import subprocess
 import threading
 import time
 import urllib.error
+from typing import Any
 
-from control_plane import ADDRESS, BRIDGE, PORT, eventually, run
+from containers import ADDRESS, Container, Mount, Settings, run
+from control_plane import PORT
 
 NODES = [f"machine-{n}" for n in range(4)]
 POLL_SECONDS = 0.5
+# Cluster DNS caches a pod's old address, or the absence of its name, for this long.
+DNS_SECONDS = 30
+BYTES = {"Mi": 1 << 20, "Gi": 1 << 30}
 
 
 class Kubelet:
-    def __init__(self, api, directory):
-        self.api, self.directory = api, directory
+    def __init__(self, api, runtime, image):
+        self.api, self.runtime, self.image, self.directory = api, runtime, image, runtime.directory
         # By name. A pod that is gone stays until it is replaced.
         self.pods = {}
-        self.addresses = (f"10.77.0.{n}" for n in itertools.count(10))
-        self.hosts, self.hosts_lock = {"localhost": "127.0.0.1", "kubernetes.default.svc": ADDRESS}, threading.Lock()
-        self.publish({})
-        run("mount", "--bind", directory / "hosts", "/etc/hosts")
+        runtime.publish("kubernetes.default.svc", ADDRESS)
         for n, name in enumerate(NODES):
             labels = {"topology.kubernetes.io/zone": f"zone-{n % 3}"}
             api.request("POST", "/api/v1/nodes", {"metadata": {"name": name, "labels": labels}})
@@ -41,15 +43,6 @@ class Kubelet:
         path.mkdir(parents=True, exist_ok=True)
         return path
 
-    def publish(self, hosts):
-        """Adds or changes host names. The file is overwritten in place, so that no lookup sees it empty."""
-        with self.hosts_lock:
-            self.hosts.update(hosts)
-            text = "".join(f"{address:<16}{name}\n" for name, address in self.hosts.items())
-            file = os.open(self.directory / "hosts", os.O_WRONLY | os.O_CREAT)
-            os.write(file, text.encode())
-            os.close(file)
-
     def stop(self):
         self.stopped.set()
         self.thread.join()
@@ -62,6 +55,9 @@ class Kubelet:
                     self.pods[name] = Pod(self, item)
                 if "deletionTimestamp" in item["metadata"]:
                     self.pods[name].deleted.set()
+            for pod in self.pods.values():
+                if pod.resolves_at < time.monotonic():
+                    self.runtime.publish(f"{pod.spec['hostname']}.{pod.spec['subdomain']}.{pod.namespace}.svc", pod.address)
 
 
 class Pod:
@@ -70,7 +66,8 @@ class Pod:
         self.name, self.namespace, self.uid = (item["metadata"][key] for key in ("name", "namespace", "uid"))
         self.base = f"/api/v1/namespaces/{self.namespace}"
         self.path = f"{self.base}/pods/{self.name}"
-        self.address = next(kubelet.addresses)
+        self.network = kubelet.runtime.create_network()
+        self.address, self.resolves_at = self.network.address, math.inf
         self.directory = kubelet.directory / f"{self.name}-{self.address}"
         self.directory.mkdir()
         self.log = self.directory / "log"
@@ -79,17 +76,15 @@ class Pod:
         threading.Thread(target=self._live, daemon=True).start()
 
     def exec(self, *command, stdin: str = ""):
-        """Runs a command in the pod's last container, like `kubectl exec`."""
-        container = self.spec["containers"][-1]
-        env = self._env(container)
-        return subprocess.run(self._enter(command), env=env, input=stdin, capture_output=True, text=True, check=False)
+        """Runs a command in the pod's container, like `kubectl exec`."""
+        return self.process.exec(*command, stdin=stdin)
 
     def probe(self, kind):
         return self.exec(*self.spec["containers"][0][kind]["exec"]["command"]).returncode == 0
 
     def _live(self):
         self._schedule()
-        self._create_sandbox()
+        self._prepare()
         if self.spec["restartPolicy"] == "Always":
             self._serve(self.spec["containers"][0])
         else:
@@ -97,8 +92,7 @@ class Pod:
             has_succeeded = all(self._spawn(container).wait() == 0 for container in containers)
             self._report("Succeeded" if has_succeeded else "Failed", False)
             self.deleted.wait()
-        self.sandbox.kill()
-        self.sandbox.wait()
+        self.network.remove()
         self._request_unless_gone("DELETE", self.path, {"gracePeriodSeconds": 0, "preconditions": {"uid": self.uid}})
 
     def _schedule(self):
@@ -106,33 +100,23 @@ class Pod:
         self.spec["nodeName"] = NODES[ordinal]
         self.api.request("POST", f"{self.path}/binding", {"metadata": {"name": self.name}, "target": {"name": NODES[ordinal]}})
 
-    def _create_sandbox(self):
-        self.sandbox = subprocess.Popen(["unshare", "--net", "--mount", "sleep", "infinity"])
-        with_namespaces = f"/proc/{self.sandbox.pid}/exe"
-        eventually("the pod has its namespaces", lambda: os.readlink(with_namespaces).endswith("sleep"))
-        link = f"pod{self.sandbox.pid}"
-        run("ip", "link", "add", link, "master", BRIDGE, "up", "type", "veth", "peer", "eth0", "netns", self.sandbox.pid)
-        commands = [
-            ["ip", "link", "set", "lo", "up"],
-            ["ip", "link", "set", "eth0", "up"],
-            ["ip", "address", "add", f"{self.address}/24", "dev", "eth0"],
-            ["mount", "-t", "tmpfs", "run", "/run"],
-            ["mount", "-t", "tmpfs", "lib", "/var/lib"],
-        ]
-        volumes = {volume["name"]: self._volume(volume) for volume in self.spec["volumes"]}
-        for mount in self.spec["containers"][0]["volumeMounts"]:
-            commands += [["mkdir", "-p", mount["mountPath"]], ["mount", "--bind", volumes[mount["name"]], mount["mountPath"]]]
-        for command in commands:
-            run(*self._enter(command))
+    def _prepare(self) -> None:
+        self.volumes = {volume["name"]: self._volume(volume) for volume in self.spec["volumes"]}
         if "subdomain" in self.spec:
             service = self.api.request("GET", f"{self.base}/services/{self.spec['subdomain']}")["spec"]
             assert service["publishNotReadyAddresses"] and service["selector"].items() <= self.item["metadata"]["labels"].items()
-            self.kubelet.publish({f"{self.spec['hostname']}.{self.spec['subdomain']}.{self.namespace}.svc": self.address})
+            self.resolves_at = time.monotonic() + DNS_SECONDS
 
-    def _volume(self, volume):
-        """Returns the directory with the volume's content."""
+    def _volume(self, volume: dict[str, Any]) -> Mount:
+        """Creates the volume's content, and gives it to the pod's `fsGroup`."""
+        group = self.spec["securityContext"]["fsGroup"]
         if "persistentVolumeClaim" in volume:
-            return self.kubelet.claim(self.namespace, volume["persistentVolumeClaim"]["claimName"])
+            path = self.kubelet.claim(self.namespace, volume["persistentVolumeClaim"]["claimName"])
+            if path.stat().st_gid != group:
+                run("chgrp", "-R", group, path)
+                run("chmod", "-R", "g+rwX", path)
+                run("find", path, "-type", "d", "-exec", "chmod", "g+s", "{}", "+")
+            return Mount(path, is_writable=True)
         files = {}
         if "configMap" in volume:
             files = self.api.request("GET", f"{self.base}/configmaps/{volume['configMap']['name']}")["data"]
@@ -144,9 +128,15 @@ class Pod:
             files = {"token": token["status"]["token"], "ca.crt": self.api.ca.read_text()}
         path = self.directory / volume["name"]
         path.mkdir()
+        if "emptyDir" in volume:
+            path.chmod(0o777)
+            return Mount(path, is_writable=True)
+        [source] = (value for key, value in volume.items() if key != "name")
         for name, text in files.items():
             (path / name).write_text(text)
-        return path
+            os.chown(path / name, 0, group)
+            (path / name).chmod(source["defaultMode"] | 0o440)
+        return Mount(path, is_writable=False)
 
     def _serve(self, container):
         self.process = self._spawn(container)
@@ -176,20 +166,23 @@ class Pod:
             if error.code not in (404, 409):
                 raise
 
-    def _spawn(self, container):
-        env = self._env(container)
-        with open(self.log, "a") as log:
-            return subprocess.Popen(
-                self._enter(expand(word, env) for word in container["command"]), env=env, stdout=log, stderr=log
-            )
-
-    def _enter(self, command):
-        return ["nsenter", "--target", str(self.sandbox.pid), "--net", "--mount", *command]
+    def _spawn(self, container: dict[str, Any]) -> Container:
+        env, user, limit = self._env(container), self.spec["securityContext"], container["resources"]["limits"]["memory"]
+        assert container["securityContext"]["readOnlyRootFilesystem"], "every container of the runtime is read-only"
+        settings = Settings(
+            command=[expand(word, env) for word in container["command"]],
+            env=env,
+            mounts={mount["mountPath"]: self.volumes[mount["name"]] for mount in container["volumeMounts"]},
+            user=f"{user['runAsUser']}:{user['runAsGroup']}",
+            groups=[user["fsGroup"]],
+            memory_bytes=int(limit[:-2]) * BYTES[limit[-2:]],
+        )
+        return self.kubelet.runtime.start(self.kubelet.image, self.network, settings, self.log)
 
     def _env(self, container):
-        fields = {"metadata.name": self.name, "spec.nodeName": self.spec["nodeName"]}
+        fields = {"metadata.name": self.name, "spec.nodeName": self.spec["nodeName"], "status.podIPs": self.address}
         fields |= {f"metadata.labels['{key}']": value for key, value in self.item["metadata"]["labels"].items()}
-        env = {"PATH": os.environ["PATH"], "KUBERNETES_SERVICE_PORT": str(PORT)}
+        env = {"KUBERNETES_SERVICE_PORT": str(PORT)}
         for variable in container["env"]:
             source = variable.get("valueFrom")
             env[variable["name"]] = fields[source["fieldRef"]["fieldPath"]] if source else expand(variable["value"], env)

@@ -3,7 +3,9 @@
 import contextlib
 import json
 import pathlib
+import re
 import secrets
+import shlex
 import shutil
 import signal
 import sys
@@ -12,13 +14,16 @@ import threading
 import unittest
 import urllib.error
 
-from control_plane import TIMEOUT, ControlPlane, eventually, run
-from kubelet import Kubelet
+from containers import TIMEOUT, Image, Runtime, eventually, run
+from control_plane import ControlPlane
+from kubelet import Kubelet, Pod
 
 HERE = pathlib.Path(__file__).resolve().parent
 CHART = HERE.parents[1] / "packaging/helm/ferrite"
+MANUAL = HERE.parents[1] / "docs/operate/kubernetes.md"
 OLD_DATA = HERE.parents[1] / "tests/releases/0.3.0/v1.tar.gz"
 MONITORING = "/apis/monitoring.coreos.com/v1/namespaces/default"
+QUOTA = "/api/v1/namespaces/default/resourcequotas/all"
 LOG_LINES = 15
 
 
@@ -26,17 +31,24 @@ class ChartTest(unittest.TestCase):
     @classmethod
     def setUpClass(cls):
         cls.directory = pathlib.Path(cls.enterClassContext(tempfile.TemporaryDirectory()))
+        cls.runtime = Runtime(cls.directory)
+        cls.addClassCleanup(cls.runtime.stop)
         cls.api = ControlPlane(cls.directory)
         cls.addClassCleanup(cls.api.stop)
-        cls.kubelet = Kubelet(cls.api, cls.directory)
+        cls.kubelet = Kubelet(cls.api, cls.runtime, Image("ferrite"))
         cls.addClassCleanup(cls.kubelet.stop)
         # Every pod must meet the strictest Pod Security Standard.
         run("kubectl", "label", "namespace", "default", "pod-security.kubernetes.io/enforce=restricted")
+        # With a quota and no defaults, the API server rejects a pod that does not state its resources.
+        run("kubectl", "create", "quota", "all", "--hard=requests.cpu=100,requests.memory=100Gi,limits.memory=100Gi")
+        eventually("the quota applies", lambda: cls.api.request("GET", QUOTA)["status"].get("used"))
 
     def test_single_node_without_tls(self):
-        with self.step("install"):
-            run("helm", "install", "one", CHART, "--wait", "--set", "allowInsecure=true,replicas=1,pdMembers=1")
+        with self.step("install, with a user that the image does not know"):
+            values = "allowInsecure=true,replicas=1,pdMembers=1,user.id=1000680000,user.groupId=1000680001"
+            run("helm", "install", "one", CHART, "--wait", "--set", values)
             pod = self.kubelet.pods["one-ferrite-0"]
+            self.assert_confined(pod, "1000680000")
             self.assertEqual(pod.exec("ferrite", "ctl", "put", "a", "1").returncode, 0)
         with self.step("the hook does not wait for a hung server"):
             pod.process.send_signal(signal.SIGSTOP)
@@ -56,7 +68,8 @@ class ChartTest(unittest.TestCase):
     def test_finish_upgrade(self) -> None:
         data = self.kubelet.claim("default", "data-old-ferrite-0") / "data"
         data.mkdir()
-        run("tar", "-xzf", OLD_DATA, "--no-same-owner", "-C", data)
+        run("tar", "-xzf", OLD_DATA, "-C", data)
+        run("chown", "-R", "999", data)
         upgrade = ["helm", "upgrade", "old", CHART, "--wait", f"--timeout={TIMEOUT}s"]
         upgrade += ["--set", "allowInsecure=true,replicas=1,pdMembers=1"]
         with self.step("start on the data of release 0.3.0"):
@@ -73,6 +86,7 @@ class ChartTest(unittest.TestCase):
     def test_life_cycle(self):
         for task in [
             self.install,
+            self.use_the_entry_service,
             self.monitor,
             self.update_under_load,
             self.evict,
@@ -90,7 +104,8 @@ class ChartTest(unittest.TestCase):
 
     def install(self):
         certificates = self.directory / "certificates"
-        run("ferrite", "ctl", "certificates", "--dir", certificates, "ferrite-node=*.ferrite.default.svc", "prometheus")
+        [command] = re.findall(r"^ferrite ctl security certificates [^`]+", MANUAL.read_text(), re.MULTILINE)
+        run(*shlex.split(command.replace("\\\n", "")), cwd=self.directory)
         for secret, name in [("ferrite-tls", "ferrite-node"), ("prometheus-tls", "prometheus")]:
             files = {"ca.crt": "ca.pem", "tls.crt": f"{name}.pem", "tls.key": f"{name}.key"}
             run(
@@ -115,6 +130,17 @@ class ChartTest(unittest.TestCase):
         self.assertEqual([self.pod(n).restarts for n in range(4)], [0] * 4)
         with self.assertRaisesRegex(AssertionError, "installed with 3"):
             self.helm("pdMembers=1")
+        self.assert_confined(self.pod(0), "999")
+
+    def use_the_entry_service(self) -> None:
+        service = self.api.request("GET", "/api/v1/namespaces/default/services/ferrite-entry")["spec"]
+        self.assertLessEqual(service["selector"].items(), self.pod(3).item["metadata"]["labels"].items())
+        files = self.directory / "certificates"
+        tls = ["--ca-path", files / "ca.pem", "--cert-path", files / "app.pem", "--key-path", files / "app.key"]
+        for name in ["ferrite-entry", "ferrite-entry.default.svc"]:
+            self.runtime.publish(name, self.pod(3).address)
+            address = f"{name}:{service['ports'][0]['port']}"
+            self.assertEqual(run("ferrite", "ctl", "--pd-addr", address, *tls, "--timeout", "30s", "get", "greeting"), "hello\n")
 
     def monitor(self):
         endpoint = self.api.request("GET", f"{MONITORING}/podmonitors/ferrite")["spec"]["podMetricsEndpoints"][0]
@@ -263,6 +289,12 @@ class ChartTest(unittest.TestCase):
         self.assertEqual(self.pod(0).exec(*restore).returncode, 2)
         result = self.pod(0).exec(*restore, "--encryption-key-file", "/dev/stdin", stdin=self.backup_key)
         self.assertEqual(result.returncode, 0, result)
+
+    def assert_confined(self, pod: Pod, user: str) -> None:
+        """Checks that the server is process 1 of a read-only container, and that it has found its memory limit."""
+        self.assertRegex(pod.exec("cat", "/proc/1/status").stdout, rf"(?s)^Name:\tferrite\n.*\nUid:\t{user}\t")
+        self.assertIn("Read-only file system", pod.exec("touch", "/tmp/file").stderr)
+        self.assertIn("memory_mib=4096", pod.log.read_text())
 
     @contextlib.contextmanager
     def step(self, name):

@@ -9,7 +9,7 @@ import tomllib
 import unittest
 from typing import Any
 
-from control_plane import run
+from containers import run
 
 CHART = pathlib.Path(__file__).resolve().parents[2] / "packaging/helm/ferrite"
 BACKUP = {"schedule": "@daily", "url": "s3://bucket/ferrite", "keep": "14d"}
@@ -58,6 +58,8 @@ class TemplateTest(unittest.TestCase):
             (f"{backup},backup.url=/b,config.security.encryption.master-key.type=file", "set backup.keySecretName"),
             ("allowInsecure=true,finishUpgrade=true,finishUpgradeSeconds=0", "use a positive number"),
             ("allowInsecure=true,scaleDownSeconds=0", "use a positive number"),
+            ("allowInsecure=true,user.id=0", "must not run as root"),
+            ("allowInsecure=true,user.groupId=staff", "use a number"),
             ("allowInsecure=true,maintenance={1}", "use the names of pods"),
             (r"allowInsecure=true,podLabels.app\.kubernetes\.io/component=node", "use another label"),
             ("tls.secretName=a,monitoring.enabled=true", "requires monitoring.secretName"),
@@ -135,6 +137,20 @@ class TemplateTest(unittest.TestCase):
             for part in ['"example/use": "true"', '{"name":"A","value":"1"}', json.dumps(secret, separators=(",", ":"))]:
                 self.assertIn(part, text)
 
+    def test_every_pod_can_get_another_user(self) -> None:
+        for template in ["statefulset", "agent", "backup", "finish-upgrade"]:
+            values = {"agent": AGENT, "backup": BACKUP, "finishUpgrade": True}
+            text = render(template, user={"id": 1000680000, "groupId": 0}, **values)
+            self.assertRegex(text, r"runAsUser: 1000680000\s+runAsGroup: 0\s+fsGroup: 0\s")
+            text = render(template, user={"assignedByCluster": True}, **values)
+            self.assertIn("runAsNonRoot: true", text)
+            self.assertNotRegex(text, "runAsUser:|runAsGroup:|fsGroup:")
+
+    def test_the_resources_of_jobs_can_change(self) -> None:
+        for template, containers in [("backup", 2), ("finish-upgrade", 1)]:
+            text = render(template, backup=BACKUP, finishUpgrade=True, jobResources={"limits": {"cpu": "3"}})
+            self.assertEqual(text.count('"limits":{"cpu":"3","memory":"2Gi"}'), containers)
+
     def test_only_the_configuration_restarts_pods(self) -> None:
         self.assertEqual(render("statefulset", maintenance=["ferrite-0", "ferrite-2"]), render("statefulset"))
         self.assertIn(r'maintenance: "ferrite-0\nferrite-2"', render("configmap", maintenance=["ferrite-0", "ferrite-2"]))
@@ -142,6 +158,7 @@ class TemplateTest(unittest.TestCase):
 
     def test_reused_values_may_lack_newer_settings(self) -> None:
         missing = dict.fromkeys(["scaleDownSeconds", "finishUpgradeSeconds", "maintenance", "podLabels", "extraEnv"])
+        missing |= dict.fromkeys(["user", "jobResources"])
         backup = {**BACKUP, **dict.fromkeys(["keySecretName", "allowUnencrypted", "deadlineSeconds"])}
         for template in ["statefulset", "configmap", "backup", "finish-upgrade"]:
             expected = render(template, finishUpgrade=True, backup=BACKUP)

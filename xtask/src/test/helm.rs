@@ -1,12 +1,12 @@
 //! The Helm chart's test, in `tests/helm`.
 
-use std::process::Command;
+use std::path::Path;
 
-use anyhow::{Context, Result};
+use anyhow::Result;
 
-use crate::stage::{self, Report};
-use crate::workspace::{self, Profile};
-use crate::{system, tools};
+use super::image::Images;
+use crate::stage::Report;
+use crate::tools;
 
 /// A program from each conda-forge package.
 const TOOLS: [(&str, &str); 4] = [
@@ -16,21 +16,15 @@ const TOOLS: [(&str, &str); 4] = [
     ("kubectl", "kubernetes-client=1.34.3"),
 ];
 
-pub fn build_and_run(report: &mut Report) -> Result<()> {
-    system::ensure_with(&[("curl", "curl"), ("ip", "iproute2"), ("python3", "python3")])?;
-    stage::must(&mut workspace::build(Profile::Dev, &["ferrite-server"]))?;
-    let mut programs = vec![workspace::binary(Profile::Dev, "ferrite")];
+pub fn build_and_run(report: &mut Report, ferrite: Option<&Path>) -> Result<()> {
+    let images = Images::new("helm", ferrite, &[])?;
+    let mut programs = Vec::new();
     for (program, package) in TOOLS {
         programs.push(tools::conda(program, package)?);
     }
-    let inherited = std::env::var_os("PATH").context("PATH is not set")?;
-    let dirs = programs.iter().filter_map(|program| Some(program.parent()?.to_owned()));
-    let path = std::env::join_paths(dirs.chain(std::env::split_paths(&inherited)))?;
-
-    // The test has a network and mounts of its own, and its processes end with it.
-    let mut test = Command::new("unshare");
-    test.args(["--map-root-user", "--net", "--pid", "--mount-proc", "--kill-child"]);
-    test.args(["python3", "-m", "unittest", "-v"]).env("PATH", path);
-    report.command("Helm chart", test.current_dir(workspace::root().join("tests/helm")));
+    images.build_default(report);
+    if !report.has_failed() {
+        report.command("Helm chart", &mut images.unittest("tests/helm", &programs)?);
+    }
     Ok(())
 }

@@ -4,9 +4,11 @@ pub mod clients;
 mod dashboard;
 pub mod docs;
 mod helm;
+mod image;
 pub mod output;
 mod prerequisites;
 
+use std::path::PathBuf;
 use std::process::Command;
 
 use anyhow::{Result, ensure};
@@ -73,7 +75,8 @@ enum Part {
 #[command(
     verbatim_doc_comment,
     group(clap::ArgGroup::new("suite")),
-    group(clap::ArgGroup::new("generated"))
+    group(clap::ArgGroup::new("generated")),
+    group(clap::ArgGroup::new("containers"))
 )]
 pub struct Args {
     /// Omit what CI leaves to `cargo xtask nightly`. Also applies to --database, --build, --only, --docs and cargo's arguments.
@@ -100,9 +103,15 @@ pub struct Args {
     /// Test the dashboard in headless Chromium.
     #[arg(long, group = "suite")]
     dashboard: bool,
-    /// Install the Helm chart into a local API server, and run its pods as processes.
-    #[arg(long, group = "suite")]
+    /// Build the container image on a debootstrap base, and run it with runc. Requires root.
+    #[arg(long, groups = ["suite", "containers"])]
+    image: bool,
+    /// Install the Helm chart into a local API server, and run its pods from that image. Requires root.
+    #[arg(long, groups = ["suite", "containers"])]
     helm: bool,
+    /// The server for --image or --helm. The services are taken from its directory [default: a new debug build].
+    #[arg(long, requires = "containers", value_name = "FILE")]
+    ferrite: Option<PathBuf>,
     /// Run real build tools against the build cache.
     #[arg(long, group = "suite")]
     clients: bool,
@@ -149,7 +158,8 @@ pub fn run(args: &Args) -> Result<bool> {
         Args { build: true, .. } => drop(build(&mut report, scope, &parts, &["--tests"])?),
         Args { docs: Some(pages), .. } => docs::build_and_run(&mut report, pages, scope)?,
         Args { dashboard: true, .. } => dashboard::build_and_run(&mut report)?,
-        Args { helm: true, .. } => helm::build_and_run(&mut report)?,
+        Args { image: true, .. } => image::build_and_run(&mut report, args.ferrite.as_deref())?,
+        Args { helm: true, .. } => helm::build_and_run(&mut report, args.ferrite.as_deref())?,
         Args { clients: true, .. } => clients::build_tools(&mut report)?,
         Args {
             ecosystem: Some(only), ..
