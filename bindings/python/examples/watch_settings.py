@@ -3,18 +3,18 @@
 import asyncio
 import sys
 
-from ferrite_client import Mutation, TxnClient
+import ferrite_client
+from ferrite_client import Mutation
 
 
 async def main(endpoints: str) -> None:
-    txns = await TxnClient.connect(endpoints, deadline=20.0)
-    with await txns.watch(prefix=b"settings/", snapshot=True) as watch:
-        applied = await txns.apply([], [Mutation.put(b"settings/color", b"blue"), Mutation.delete(b"settings/size")])
+    async with ferrite_client.aio.open(endpoints, text=True, deadline=20.0) as db, db.watch("settings/", snapshot=True) as watch:
+        applied = await db.apply([], [Mutation.put("settings/color", "blue"), Mutation.delete("settings/size")])
         commit_ts = applied.commit_ts or 0
 
         async for batch in watch:
             for change in batch.changes:
-                print(change.key.decode(), f"= {change.value.decode()}" if change.kind == "put" else "was deleted")
+                print(change.key, f"= {change.value}" if change.kind == "put" else "was deleted")
             # A service would store the checkpoint, and resume with `after=checkpoint`.
             if batch.checkpoint >= commit_ts:
                 break
