@@ -89,7 +89,10 @@ def _find_binary() -> str:
         return path
     # The wheel's directory is not on PATH unless its environment is activated.
     try:
-        files = importlib.metadata.files("ferrite-server") or []
+        wheel = importlib.metadata.distribution("ferrite-server")
     except importlib.metadata.PackageNotFoundError:
-        files = []
-    return next((str(file.locate()) for file in files if file.name == "ferrite"), "ferrite")
+        return "ferrite"
+    recorded = [str(file) for file in wheel.files or [] if file.name == "ferrite"]
+    # `pip install --target` moves the binary to `bin` after it has recorded the path.
+    paths = (str(wheel.locate_file(file)) for file in [*recorded, "bin/ferrite"])
+    return next(filter(os.path.isfile, paths), "ferrite")

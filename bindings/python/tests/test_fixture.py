@@ -1,6 +1,8 @@
 """Tests the pytest fixture. FERRITE_BIN names the server."""
 
+import os
 import socket
+from pathlib import Path
 
 import pytest
 from ferrite_client import RawClient
@@ -40,3 +42,19 @@ def test_a_running_server_is_shared_and_keeps_its_data(ferrite: ThrowawayServer,
         assert first.endpoint == second.endpoint == ferrite.endpoint
         assert first.prefix != second.prefix
     assert client.get(b"greeting").wait() == b"hello"
+
+
+@pytest.mark.parametrize("directory", ["bin", "vendor/lib/bin", "on-path"])
+def test_the_wheels_binary_is_found(directory: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The binary is where pip recorded it, where `pip install --target` puts it, or only on PATH."""
+    info = tmp_path / "vendor/lib/ferrite_server-1.dist-info"
+    info.mkdir(parents=True)
+    (info / "METADATA").write_text("Metadata-Version: 2.1\nName: ferrite-server\nVersion: 1\n")
+    (info / "RECORD").write_text("../../bin/ferrite,,\n")
+    (tmp_path / directory).mkdir()
+    (tmp_path / directory / "ferrite").symlink_to(os.environ["FERRITE_BIN"])
+    monkeypatch.syspath_prepend(info.parent)
+    monkeypatch.delenv("FERRITE_BIN")
+    monkeypatch.setenv("PATH", str(tmp_path / "on-path"))
+    with ThrowawayServer() as server:
+        assert server.endpoint
