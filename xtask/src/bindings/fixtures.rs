@@ -1,4 +1,5 @@
-//! Tests the fixtures for pytest, JUnit and `node:test`, and runs the test that each client's page shows.
+//! Tests the fixtures for pytest, JUnit and `node:test`, and runs the test that each client's page shows. JUnit also tests the
+//! jar's loader.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -77,6 +78,7 @@ fn junit(built: &Path, sources: &Path) -> Result<Command> {
     java.arg("-cp").arg(class_path);
     java.args(["org.junit.platform.console.ConsoleLauncher", "execute", "--disable-banner"]);
     java.args(["--select-class=io.ferrite.client.FixtureTest", "--select-class=GreetingTest"]);
+    java.arg("--select-class=io.ferrite.client.NativeTest");
     Ok(java)
 }
 

@@ -2,10 +2,10 @@ package io.ferrite.client;
 
 import java.io.IOException;
 import java.io.InputStream;
+import java.io.OutputStream;
 import java.nio.ByteBuffer;
 import java.nio.file.Files;
 import java.nio.file.Path;
-import java.nio.file.StandardCopyOption;
 
 /** The native library; see bindings/java/native/src/lib.rs. */
 final class Native {
@@ -29,10 +29,17 @@ final class Native {
                 throw new UnsatisfiedLinkError(
                         "this jar contains no native library for " + platform() + ": build one and set -Dferrite.client.library=<path>");
             }
-            Path copy = Files.createTempFile("ferrite-client-", name);
-            copy.toFile().deleteOnExit();
-            Files.copy(library, copy, StandardCopyOption.REPLACE_EXISTING);
-            System.load(copy.toString());
+            Path copy = Files.createTempFile("ferrite-client-", name).toAbsolutePath();
+            try {
+                // Writing to the existing file keeps it private to this user.
+                try (OutputStream output = Files.newOutputStream(copy)) {
+                    library.transferTo(output);
+                }
+                System.load(copy.toString());
+            } finally {
+                // A loaded library needs no file, and a process that is killed could not delete it later.
+                Files.deleteIfExists(copy);
+            }
         } catch (IOException error) {
             throw new UnsatisfiedLinkError("failed to extract the native library from the jar: " + error);
         }
