@@ -109,6 +109,15 @@ pub fn pd_routes() -> Router {
     Router::new().route("/pd/api/v1/debug/pprof/{name}", get(profile))
 }
 
+/// Returns an error response if the process's binary no longer has a path, for example because a package has replaced it. The
+/// symbolizer opens the binary by its path, so a profile would silently lack the names of all functions.
+fn reject_without_binary() -> Option<Response> {
+    let reason =
+        "this process's binary was replaced or removed, so its functions have no names; restart the node to profile it\n";
+    let exists = std::env::current_exe().is_ok_and(|binary| binary.exists());
+    (!exists).then(|| (StatusCode::CONFLICT, reason).into_response())
+}
+
 /// Profiles the CPU. The default format is an SVG flame graph.
 async fn cpu(options: Options) -> Response {
     let (span, _running) = match options.admit() {
@@ -126,6 +135,9 @@ async fn cpu(options: Options) -> Response {
     tokio::time::sleep(span).await;
     // Symbolizing addresses reads the binary's debug information, which is too slow for a network thread.
     let drawn = tokio::task::spawn_blocking(move || {
+        if let Some(rejection) = reject_without_binary() {
+            return Ok(rejection);
+        }
         let mut svg = Vec::new();
         let report = profiler.report().build()?;
         if let Some(response) = options.encode(&CPU_TIME, || stacks::cpu(&report)) {
@@ -166,7 +178,11 @@ async fn heap(options: Options, allocations: Allocations) -> Response {
     };
     let respond = move |dump: Vec<u8>| {
         let encoded = options.encode(&measure, || stacks::heap(&dump, allocations));
-        encoded.unwrap_or_else(|| dump.into_response())
+        // jemalloc's own format has only addresses.
+        match encoded {
+            Some(named) => reject_without_binary().unwrap_or(named),
+            None => dump.into_response(),
+        }
     };
     match tokio::task::spawn_blocking(move || sampling.dump().map(respond)).await {
         Ok(Ok(response)) => response,
