@@ -20,6 +20,7 @@ use tokio::net::TcpStream;
 use tokio_util::sync::CancellationToken;
 
 use crate::config::Config;
+use crate::format::Format;
 use crate::metrics;
 use crate::service::{Body, Service};
 
@@ -202,15 +203,11 @@ async fn purge(service: &Service, path: &str, query: Option<&str>) -> Response<B
             "the source is not valid percent-encoded UTF-8\n".into(),
         );
     };
-    // An unencoded query is no part of the source in an image's URL, but the operator may mean it to be.
-    let with_query = query.map(|query| format!("{source}?{query}"));
-    let mut report = String::new();
-    for source in with_query.into_iter().chain([source.into_owned()]) {
-        let found = match service
-            .purge(&source)
-            .await
-            .map(|purged| (purged.on_server, purged.in_cluster))
-        {
+    let (mut report, mut has_found) = (String::new(), false);
+    for source in meanings(&source, query) {
+        let purged = service.purge(&source).await;
+        has_found |= purged.as_ref().is_ok_and(|purged| purged.on_server || purged.in_cluster);
+        let found = match purged.map(|purged| (purged.on_server, purged.in_cluster)) {
             Ok((true, true)) => "results on this server and in the cluster",
             Ok((true, false)) => "results on this server",
             Ok((false, true)) => "results in the cluster",
@@ -226,7 +223,25 @@ async fn purge(service: &Service, path: &str, query: Option<&str>) -> Response<B
         };
         report += &format!("purged {source}\nfound {found}\n");
     }
+    // The URL of an image on the web can end with a slash.
+    if !has_found && source.ends_with('/') && !source.starts_with("http") {
+        let message = format!("{source} is a directory, which cannot be purged: purge each of its images\n");
+        return text(StatusCode::BAD_REQUEST, message);
+    }
     text(StatusCode::OK, report)
+}
+
+/// Returns the sources that an operator may mean. In an image's URL, an unencoded query and `@FORMAT` are no part of the source.
+fn meanings(source: &str, query: Option<&str>) -> Vec<String> {
+    let with_query = query.map(|query| format!("{source}?{query}"));
+    let typed = with_query.as_deref().into_iter().chain([source]);
+    let all = typed.flat_map(|typed| {
+        let split = typed
+            .rsplit_once('@')
+            .filter(|(_, format)| Format::from_name(format).is_some());
+        std::iter::once(typed).chain(split.map(|(source, _)| source))
+    });
+    all.map(str::to_owned).collect()
 }
 
 fn text(status: StatusCode, text: String) -> Response<Body> {

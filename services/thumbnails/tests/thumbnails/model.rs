@@ -116,7 +116,10 @@ impl Service for Thumbnails {
         self.write(name, next_version);
         let typed = self.source(name, choice);
         let encoded = utf8_percent_encode(&typed, NON_ALPHANUMERIC).to_string();
-        Vec::from_iter(purge(server, if choice / 3 % 2 == 1 { &typed } else { &encoded }).then_some(name))
+        let source = if choice / 3 % 2 == 1 { typed } else { encoded };
+        // An operator may copy the end of an image's URL.
+        let format = if choice / 6 % 3 == 1 { "@webp" } else { "" };
+        Vec::from_iter(purge(server, &format!("{source}{format}")).then_some(name))
     }
 
     fn purge_other(&self, server: &Addrs, number: u64) -> bool {

@@ -99,3 +99,17 @@ fn a_purge_covers_every_spelling_and_reports_what_it_found() {
     );
     assert_eq!(server.get(path).status, 404);
 }
+
+#[test]
+fn a_purge_ignores_the_format_of_a_url_and_rejects_a_directory() {
+    let dir = tempfile::tempdir().expect("a directory");
+    std::fs::create_dir(dir.path().join("photos")).expect("creates");
+    std::fs::write(dir.path().join("photos/a.png"), to_png(&quarters(40, 20))).expect("writes");
+    let (server, path) = (Server::start(dir.path(), ""), "/_/w:9/plain/local:///photos/a.png@jpg");
+    assert_eq!(server.get(path).status, 200);
+    std::fs::remove_file(dir.path().join("photos/a.png")).expect("removes");
+    let purge = |source: &str| crate::common::call(&server.status_addr, "DELETE", &format!("/purge/{source}"), &[]);
+    purge("local:///photos/").must_fail(400, "directory");
+    assert_eq!(purge("local:///photos/a.png@jpg").status, 200);
+    assert_eq!(server.get(path).status, 404);
+}
