@@ -19,6 +19,8 @@ mod body;
 mod budget;
 mod call;
 mod failure;
+#[doc(hidden)]
+pub mod fuzz;
 mod json;
 mod metrics;
 mod reads;
