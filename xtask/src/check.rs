@@ -3,16 +3,16 @@
 use anyhow::Result;
 
 use crate::stage::{Outcome, Report};
-use crate::{codegen, deny, dpdk, lint, needs, system, tidy, workspace};
+use crate::{book, codegen, deny, dpdk, lint, needs, system, tidy, workspace};
 
 /// Run all static checks.
 ///
-/// Runs rustfmt, `tidy`, clippy, `lint`, cargo-deny and rustdoc, checks that generated files are current, and
-/// packages the Rust client. Warnings are errors. Every stage runs even if an earlier one fails.
+/// Runs rustfmt, `tidy`, clippy, `lint`, cargo-deny and rustdoc, checks that generated files are current,
+/// packages the Rust client, and builds the `book`. Warnings are errors. Every stage runs even if an earlier one fails.
 #[derive(clap::Args)]
 #[command(verbatim_doc_comment)]
 pub struct Args {
-    /// Omit rustdoc and the check of xtask/features, which CI leaves to `cargo xtask nightly`.
+    /// Omit rustdoc, the book and the check of xtask/features, which CI leaves to `cargo xtask nightly`.
     #[arg(long)]
     ci: bool,
 }
@@ -37,6 +37,7 @@ pub fn run(args: &Args) -> Result<bool> {
     );
     report.stage("clippy with DPDK", dpdk::clippy);
     if !args.ci {
+        report.stage("book", book::build);
         report.stage("dependency features", codegen::check_features);
         let mut doc = workspace::cargo(&["doc", "--workspace", "--no-deps", "--locked", "--quiet"]);
         report.command("docs", doc.env("RUSTDOCFLAGS", "-D warnings"));

@@ -5,6 +5,7 @@
 
 mod bench;
 mod bindings;
+mod book;
 mod check;
 mod cluster;
 mod codegen;
@@ -26,6 +27,7 @@ mod packages;
 mod pgo;
 mod platforms;
 mod recovery_sim;
+mod repository;
 mod rustc;
 mod scope;
 mod seed;
@@ -77,6 +79,7 @@ enum Verb {
     Cluster(cluster::Args),
     Deploy(deploy::Args),
     Dist(dist::Args),
+    Book(book::Args),
     Demo(demo::Args),
     Codegen(codegen::Args),
     Fuzz(fuzz::Args),
@@ -104,6 +107,7 @@ fn main() -> std::process::ExitCode {
         Verb::Cluster(args) => cluster::run(&args),
         Verb::Deploy(args) => deploy::run(&args),
         Verb::Dist(args) => dist::run(&args),
+        Verb::Book(args) => book::run(&args),
         Verb::Demo(args) => demo::run(&args),
         Verb::Codegen(args) => codegen::run(&args),
         Verb::Fuzz(args) => fuzz::run(&args),

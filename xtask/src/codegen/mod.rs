@@ -2,6 +2,7 @@
 
 mod cli;
 mod features;
+mod go_module;
 mod grafana;
 mod metrics;
 mod rpcs;
@@ -34,6 +35,8 @@ enum Generator {
     Metrics,
     /// docs/grafana.json, from a list of panels.
     Grafana,
+    /// Go's module path and its imports, from the key `repository` in the root Cargo.toml.
+    Repository,
     /// docs/reference/cli.md, from --help.
     Cli,
     /// The configuration references, the C header, and other files that tests write under BLESS=1.
@@ -55,6 +58,9 @@ pub fn run(args: &Args) -> Result<bool> {
     if is_selected(Generator::Grafana) {
         report.stage("Grafana dashboard", || write(grafana::PATH, &grafana::dashboard()));
     }
+    if is_selected(Generator::Repository) {
+        report.stage("Go's module path", go_module::generate);
+    }
     if is_selected(Generator::Cli) || is_selected(Generator::Tests) {
         system::ensure_with(needs::CODECS)?;
         stage::must(workspace::build(Profile::Dev, &workspace::SERVICES).arg("--package=ferrite-server"))?;
@@ -74,6 +80,7 @@ pub fn check(report: &mut Report) {
     report.stage("RPC reference", || compare(rpcs::PATH, &rpcs::page()?));
     report.stage("metrics reference", || compare(metrics::PATH, &metrics::page()?));
     report.stage("Grafana dashboard", || compare(grafana::PATH, &grafana::dashboard()));
+    report.stage("Go's module path", go_module::check);
 }
 
 /// Checks `xtask/features`. This takes minutes, because it resolves the dependencies of every package twice.
