@@ -11,9 +11,9 @@ use crate::stage::{self, Outcome, Report};
 use crate::tidy::{self, File};
 use crate::{system, tools, workspace};
 
-/// Lint Python, TypeScript, Go and shell files, and ES modules with JSDoc types.
+/// Lint Python, TypeScript, Go and shell files, ES modules with JSDoc types, and the hosted workflows.
 ///
-/// Runs ruff, mypy, eslint, tsc, gofmt, go vet and shellcheck, and installs them on
+/// Runs ruff, mypy, eslint, tsc, gofmt, go vet, shellcheck and actionlint, and installs them on
 /// first use. Tests are linted but not type-checked. xtask/lint/exempt.txt lists the files that
 /// are not checked.
 #[derive(clap::Args)]
@@ -34,6 +34,7 @@ enum Language {
     TypeScript,
     Go,
     Shell,
+    Workflow,
 }
 
 pub fn run(_args: &Args) -> Result<bool> {
@@ -60,6 +61,8 @@ pub fn stages(report: &mut Report) -> Result<()> {
     check("tsc", sources(Language::TypeScript), tsc);
     check("gofmt and go vet", paths(Language::Go), go_vet);
     check("shellcheck", paths(Language::Shell), shellcheck);
+    // This comes after shellcheck, which it uses for the scripts in a workflow.
+    check("actionlint", paths(Language::Workflow), actionlint);
     Ok(())
 }
 
@@ -80,6 +83,7 @@ fn language_of(file: &File) -> Option<Language> {
         "ts" | "mts" | "cts" | "tsx" | "mjs" => Some(Language::TypeScript),
         "go" => Some(Language::Go),
         "sh" | "bash" => Some(Language::Shell),
+        "yml" | "yaml" if file.path.starts_with(".github/workflows/") => Some(Language::Workflow),
         _ => None,
     }
 }
@@ -145,6 +149,13 @@ fn shellcheck(paths: &[&str]) -> Result<Outcome> {
     stage::run(in_root("shellcheck").args(paths))
 }
 
+fn actionlint(paths: &[&str]) -> Result<Outcome> {
+    match tools::conda("actionlint", "actionlint=1.7.12") {
+        Ok(actionlint) => stage::run(in_root(actionlint).args(paths)),
+        Err(error) => Outcome::missing(error),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -160,6 +171,8 @@ mod tests {
         assert_eq!(language("tests/test_new.py", ""), Some(Language::Python));
         assert_eq!(language("hook", "#!/usr/bin/env bash\n"), Some(Language::Shell));
         assert_eq!(language("hook", "#!/bin/sh -e\n"), Some(Language::Shell));
+        assert_eq!(language(".github/workflows/ci.yml", ""), Some(Language::Workflow));
+        assert_eq!(language("compose.yml", ""), None);
         assert_eq!(language("lib.rs", "#![no_std]\n"), None);
         assert_eq!(language("bindings/node/index.d.ts", ""), None, "exempt");
     }

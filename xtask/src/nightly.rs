@@ -2,6 +2,7 @@
 
 mod steps;
 
+use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -37,6 +38,9 @@ pub struct Args {
     /// Print the selected steps, and run none.
     #[arg(long)]
     list: bool,
+    /// Print the names of all groups as a JSON array, and run nothing. The hosted workflow starts a job for each.
+    #[arg(long, exclusive = true)]
+    groups: bool,
     /// Print the Rust tests and the pages that CI leaves out, and run nothing.
     #[arg(long, exclusive = true)]
     left_out: bool,
@@ -68,6 +72,10 @@ pub fn run(args: &Args) -> Result<bool> {
         Scope::new(true)?
             .left_out()
             .for_each(|(path, name)| println!("{path} {name}"));
+        return Ok(true);
+    }
+    if args.groups {
+        println!("{}", json!(groups()));
         return Ok(true);
     }
     let steps = steps::select(&args.only, &args.skip)?;
@@ -193,6 +201,11 @@ impl Run {
     }
 }
 
+/// Returns the names of the groups. A step without a slash is a group of its own.
+fn groups() -> BTreeSet<&'static str> {
+    steps::all().iter().filter_map(|step| step.name.split('/').next()).collect()
+}
+
 /// Runs a step. Its log starts with the command that repeats it.
 fn execute(step: Step, seed: u64, log: &Path) -> Result<Outcome> {
     if let Some(variable) = step.missing_variable() {
@@ -233,6 +246,16 @@ mod tests {
             assert_eq!(passed.unwrap(), outcome == Outcome::Passed);
             assert_eq!(ran, [(steps[0].name, 7), (steps[2].name, 7)]);
         }
+    }
+
+    #[test]
+    fn the_groups_together_run_every_step_once() {
+        let of_group = |group: &str| steps::select(&[group.into()], &[]).unwrap();
+        let mut selected = Vec::from_iter(groups().into_iter().flat_map(of_group).map(|step| step.name));
+        let mut all = Vec::from_iter(steps::all().iter().map(|step| step.name));
+        selected.sort_unstable();
+        all.sort_unstable();
+        assert_eq!(selected, all);
     }
 
     #[test]
