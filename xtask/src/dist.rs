@@ -1,5 +1,10 @@
 //! `dist`: builds the release packages. Those that contain the server all have the same binary.
 
+mod debian;
+mod install_page;
+pub mod licenses;
+mod manual;
+mod notices;
 mod server_packages;
 
 use std::fs;
@@ -8,11 +13,12 @@ use std::process::Command;
 
 use anyhow::{Context, Result};
 
+use self::licenses::Contents;
 use crate::bindings::{self, Language};
 use crate::stage::{self, Outcome, Report};
 use crate::target::{Build, Target};
 use crate::workspace::{self, Profile};
-use crate::{glibc, needs, pgo, system};
+use crate::{glibc, needs, pgo, system, tools};
 
 /// Build the release packages in target/dist.
 ///
@@ -20,8 +26,11 @@ use crate::{glibc, needs, pgo, system};
 /// configurations, the manual, alert rules, a Grafana dashboard and the Helm chart. The package requires
 /// dpkg-dev. packaging/test-install.sh tests both.
 ///
-/// A wheel and an npm package contain only `ferrite`. They and the clients' packages are tested in empty directories. `ferrite`
-/// and the clients are linked for glibc 2.28, which requires micromamba.
+/// A wheel and an npm package contain only `ferrite`. `ferrite` and the clients are linked for glibc 2.28, which requires
+/// micromamba.
+///
+/// Every package must contain our license and its third-party notices, and install with the commands of the manual. For the
+/// tarball and the Debian package, that test requires root. It uses a disposable copy of this system.
 ///
 /// The server is built with profile-guided optimization (PGO). The training needs no TiDB, but adds SQL workloads if TIDB_SERVER
 /// names a tidb-server binary. If the command is interrupted, repeat it: finished stages are reused from target/pgo.
@@ -36,17 +45,23 @@ pub struct Args {
     /// Packages for another architecture go to target/TARGET/dist, and have neither PGO nor the services.
     #[arg(long, value_enum, default_value_t = Target::HOST)]
     target: Target,
+    /// Only regenerate the third-party notices in packaging/notices, after a change of dependencies.
+    #[arg(long, conflicts_with_all = ["dev", "no_pgo", "target"])]
+    notices: bool,
 }
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 const SYMBOL_VERSIONS: &str = "symbol versions of glibc";
+const NOTICES: &str = "third-party notices";
+/// The directory of the manual and the licenses, under the installation prefix.
+const DOC_DIR: &str = "share/doc/ferrite";
 const COMPLETIONS: [(&str, &str); 3] = [
     ("bash", "share/bash-completion/completions/ferrite"),
     ("fish", "share/fish/vendor_completions.d/ferrite.fish"),
     ("zsh", "share/zsh/site-functions/_ferrite"),
 ];
 /// Paths in the checkout, and where they go under the installation prefix.
-const FILES: [(&str, &str); 12] = [
+const FILES: [(&str, &str); 7] = [
     ("packaging/systemd", "lib/systemd/system"),
     ("packaging/sysusers.conf", "lib/sysusers.d/ferrite.conf"),
     ("packaging/config", "share/ferrite/config"),
@@ -54,19 +69,18 @@ const FILES: [(&str, &str); 12] = [
     ("packaging/helm/ferrite", "share/ferrite/helm"),
     ("docs/alerts.yml", "share/ferrite/alerts.yml"),
     ("docs/grafana.json", "share/ferrite/grafana.json"),
-    ("docs", "share/doc/ferrite/docs"),
-    ("README.md", "share/doc/ferrite/README.md"),
-    ("ARCHITECTURE.md", "share/doc/ferrite/ARCHITECTURE.md"),
-    ("CHANGELOG.md", "share/doc/ferrite/CHANGELOG.md"),
-    ("LICENSE", "share/doc/ferrite/copyright"),
 ];
 
 pub fn run(args: &Args) -> Result<bool> {
+    let mut report = Report::new("dist");
+    report.stage(NOTICES, if args.notices { notices::update } else { notices::check });
+    if args.notices || report.has_failed() {
+        return Ok(report.finish());
+    }
     let target = args.target;
     system::ensure_with(if target.is_host() { needs::CODECS } else { target.needs() })?;
     let profile = if args.dev { Profile::Dev } else { Profile::Release };
     let build = Build { profile, target };
-    let mut report = Report::new("dist");
     let link_flags = match glibc::link_flags(target) {
         Ok(file) => Some(file),
         Err(error) => {
@@ -96,29 +110,16 @@ pub fn run(args: &Args) -> Result<bool> {
     }
 
     let out = workspace::empty_dir(target.dir().join("dist"))?;
-    let staging = out.join("staging");
-    let name = format!("ferrite-{VERSION}-linux-{}", target.arch());
-    let prefix = staging.join(&name);
-    install(target, &server, &build.file(""), &prefix)?;
-
-    let mut tar = Command::new("tar");
-    tar.args(["--owner=0", "--group=0", "--mode=u=rwX,go=rX", "--sort=name", "-czf"]);
-    report.command(
-        "tarball",
-        tar.arg(out.join(format!("{name}.tar.gz"))).arg(&name).current_dir(&staging),
-    );
-    report.stage("Debian package", || {
-        if !system::has("dpkg") {
-            return Ok(Outcome::Skipped("this system does not use dpkg".into()));
-        }
-        debian(target, &prefix, &staging, &out).map(|_| Outcome::Passed)
-    });
-    fs::remove_dir_all(staging)?;
+    archives(&mut report, &server, build, &out)?;
     // C and C++ share an archive.
     for language in [Language::C, Language::Python, Language::Java, Language::Node] {
         let name = format!("packages for {}", language.name());
         report.stage(&name, || language_packages(language, &server, build, &out));
     }
+    report.stage("licenses of the packages", || {
+        licenses::check_artifacts(target, &out)?;
+        licenses::check_sources().map(|()| Outcome::Passed)
+    });
     if !target.is_host() {
         let note = "the server and the C client ran under QEMU; the packages for Python, Java and Node did not run";
         report.notes.push(note.to_owned());
@@ -132,7 +133,7 @@ pub fn debian_of(binaries: &Path, out: &Path) -> Result<PathBuf> {
     let staging = workspace::empty_dir(out.join("staging"))?;
     let prefix = staging.join("prefix");
     install(Target::HOST, &binaries.join("ferrite"), binaries, &prefix)?;
-    let package = debian(Target::HOST, &prefix, &staging, out)?;
+    let package = debian::build(Target::HOST, &prefix, &staging, out)?;
     fs::remove_dir_all(staging)?;
     Ok(package)
 }
@@ -140,6 +141,40 @@ pub fn debian_of(binaries: &Path, out: &Path) -> Result<PathBuf> {
 /// The services are not cross-compiled, because nothing tests them under emulation.
 fn services(target: Target) -> &'static [&'static str] {
     if target.is_host() { &workspace::SERVICES } else { &[] }
+}
+
+/// Builds the tarball and the Debian package in `out`, and checks them.
+fn archives(report: &mut Report, server: &Path, build: Build, out: &Path) -> Result<()> {
+    let (target, staging) = (build.target, out.join("staging"));
+    let name = format!("ferrite-{VERSION}-linux-{}", target.arch());
+    let prefix = staging.join(&name);
+    install(target, server, &build.file(""), &prefix)?;
+    report.stage("links of the manual", || manual::check_links(&prefix.join(DOC_DIR)));
+
+    let mut tar = Command::new("tar");
+    tar.args(["--owner=0", "--group=0", "--mode=u=rwX,go=rX", "--sort=name", "-czf"]);
+    report.command(
+        "tarball",
+        tar.arg(out.join(format!("{name}.tar.gz"))).arg(&name).current_dir(&staging),
+    );
+    if target.is_host() {
+        report.stage("install the tarball", || install_page::tarball(out));
+    }
+    let mut built = None;
+    report.stage("Debian package", || {
+        if !system::has("dpkg") {
+            return Ok(Outcome::Skipped("this system does not use dpkg".into()));
+        }
+        built = Some(debian::build(target, &prefix, &staging, out)?);
+        Ok(Outcome::Passed)
+    });
+    if let Some(package) = built {
+        report.stage("lintian", || debian::lint(&package));
+        if target.is_host() {
+            report.stage("install the Debian package", || install_page::debian(out));
+        }
+    }
+    Ok(fs::remove_dir_all(staging)?)
 }
 
 fn check_symbols(server: &Path, build: Build) -> Result<Outcome> {
@@ -154,8 +189,16 @@ fn language_packages(language: Language, server: &Path, build: Build, out: &Path
     if let Err(error) = Language::require_all(&[language]) {
         return Outcome::missing(error);
     }
-    let client = bindings::package::make_and_try(build, language, server, out)?;
-    server_packages::make_and_try(language, build.target, server, client, out)?;
+    bindings::package::make_and_try(build, language, server, out)?;
+    server_packages::make(language, build.target, server, out)?;
+    if language == Language::Python {
+        // twine expands the pattern.
+        let mut twine = Command::new(tools::python("twine", tools::TWINE)?.join("twine"));
+        stage::must(twine.args(["check", "--strict", "*.whl"]).current_dir(out))?;
+    }
+    if build.target.is_host() {
+        install_page::language(language, server, out)?;
+    }
     Ok(Outcome::Passed)
 }
 
@@ -166,6 +209,8 @@ fn install(target: Target, server: &Path, binaries: &Path, prefix: &Path) -> Res
     for (from, to) in FILES {
         copy(&workspace::root().join(from), &prefix.join(to))?;
     }
+    Contents::of_archives(target).add_licenses(&prefix.join(DOC_DIR))?;
+    manual::install(&prefix.join(DOC_DIR))?;
     for service in workspace::SERVICES {
         if services(target).contains(&service) {
             copy(&binaries.join(service), &prefix.join("bin").join(service))?;
@@ -181,44 +226,23 @@ fn install(target: Target, server: &Path, binaries: &Path, prefix: &Path) -> Res
     Ok(())
 }
 
-/// Moves `prefix` into a package tree, builds the package in `out`, and returns it.
-fn debian(target: Target, prefix: &Path, staging: &Path, out: &Path) -> Result<PathBuf> {
-    let (root, packaging) = (staging.join("debian/ferrite"), workspace::root().join("packaging"));
-    copy(&packaging.join("debian"), &root.join("DEBIAN"))?;
-    copy(&packaging.join("config"), &root.join("etc/ferrite"))?;
-    fs::rename(prefix, root.join("usr"))?;
-    let zsh = root.join("usr/share/zsh");
-    fs::rename(zsh.join("site-functions"), zsh.join("vendor-completions"))?;
-
-    let control = fs::read_to_string(root.join("DEBIAN/control"))?
-        .replace("@VERSION@", VERSION)
-        .replace("@ARCHITECTURE@", target.debian_arch())
-        .replace("@LIBRARIES@", &debian_dependencies(target, &root.join("usr/bin"), staging)?);
-    write(&root.join("DEBIAN/control"), &control)?;
-    stage::must(Command::new("chmod").args(["-R", "u=rwX,go=rX,a-s"]).arg(&root))?;
-    let package = out.join(format!("ferrite_{VERSION}_{}.deb", target.debian_arch()));
-    let mut pack = Command::new("dpkg-deb");
-    stage::must(
-        pack.args(["--root-owner-group", "-Zgzip", "-z6", "--build"])
-            .arg(root)
-            .arg(&package),
-    )?;
-    Ok(package)
+/// Returns the files in `dir` and its subdirectories, sorted.
+fn files_below(dir: &Path) -> Result<Vec<PathBuf>> {
+    let mut files = Vec::new();
+    for entry in fs::read_dir(dir).with_context(|| format!("read {}", dir.display()))? {
+        let entry = entry?;
+        if entry.file_type()?.is_dir() {
+            files.extend(files_below(&entry.path())?);
+        } else {
+            files.push(entry.path());
+        }
+    }
+    files.sort();
+    Ok(files)
 }
 
-/// Returns the Debian packages with the libraries that the programs in `bin` require.
-fn debian_dependencies(target: Target, bin: &Path, staging: &Path) -> Result<String> {
-    if !target.is_host() {
-        // dpkg knows only the installed architecture.
-        let minor = glibc::required_minor(&bin.join("ferrite"))?;
-        return Ok(format!("libc6 (>= 2.{minor}), libgcc-s1 | libgcc1"));
-    }
-    system::ensure_with(&[("dpkg-shlibdeps", "dpkg-dev")])?;
-    // dpkg-shlibdeps runs only in a directory that looks like a source package.
-    write(&staging.join("debian/control"), "Source: ferrite\n")?;
-    let binaries = workspace::programs().map(|program| bin.join(program));
-    let libraries = stage::output(Command::new("dpkg-shlibdeps").arg("-O").args(binaries).current_dir(staging))?;
-    Ok(libraries.trim().trim_start_matches("shlibs:Depends=").to_owned())
+fn read(path: &Path) -> Result<String> {
+    fs::read_to_string(path).with_context(|| format!("read {}", path.display()))
 }
 
 fn write(path: &Path, text: &str) -> Result<()> {

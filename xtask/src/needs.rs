@@ -33,6 +33,15 @@ pub const GO: Need = ("go", "golang-go");
 pub const HAPROXY: Need = ("/usr/sbin/haproxy", "haproxy");
 pub const BROWSER: &[Need] = &[("chromium", "chromium")];
 pub const DISKS: &[Need] = &[("mkfs.ext4", "e2fsprogs"), ("mount", "mount")];
+pub const LINTIAN: Need = ("lintian", "lintian");
+pub const UNZIP: Need = ("unzip", "unzip");
+/// Makes a copy of this system, and lets the Debian package install there without a network.
+pub const SYSTEM_COPY: &[Need] = &[
+    ("unshare", "util-linux"),
+    ("mount", "mount"),
+    ("systemctl", "systemd"),
+    ("/usr/sbin/update-ca-certificates", "ca-certificates"),
+];
 
 pub const GIT: Need = ("git", "git");
 const ETCDCTL: Need = ("etcdctl", "etcd-client");

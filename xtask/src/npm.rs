@@ -7,16 +7,21 @@ use std::process::Command;
 use anyhow::Result;
 use serde_json::{Value, json};
 
-use crate::stage;
+use crate::dist::licenses::Contents;
 use crate::target::Target;
+use crate::{repository, stage};
 
 /// Packs the package in `tree` into the directory `to`, and returns the archive. Its name lacks the architecture, so its
 /// manifest makes npm reject it on any other than `target`.
-pub fn pack(tree: &Path, target: Target, to: &Path) -> Result<PathBuf> {
+pub fn pack(tree: &Path, contents: Contents, target: Target, to: &Path) -> Result<PathBuf> {
+    contents.add_licenses(tree)?;
     let path = tree.join("package.json");
     let mut manifest: Value = serde_json::from_slice(&fs::read(&path)?)?;
     for (field, value) in [("os", "linux"), ("cpu", target.npm_arch())] {
         manifest[field] = json!([value]);
+    }
+    if let Some(url) = repository::url()? {
+        manifest["repository"] = json!({ "type": "git", "url": format!("git+{url}.git") });
     }
     fs::write(path, format!("{manifest:#}\n"))?;
     let mut npm = Command::new("npm");

@@ -15,6 +15,7 @@ const GO_VERSION: &str = "1.26.8";
 pub const MYPY: &str = "mypy==2.4.1";
 pub const PYTEST: &str = "pytest==9.2.0";
 pub const RUFF: &str = "ruff==0.17.5";
+pub const TWINE: &str = "twine==7.0.0";
 pub const WHEEL: &str = "wheel==0.48.0";
 
 /// Returns the cache directory `name`. Runs `install` on it first, unless it holds a complete installation of `version`.
@@ -112,6 +113,11 @@ pub fn cargo_tool(name: &str, version: &str) -> Result<PathBuf> {
         return Ok(name.into());
     }
     conda(name, &format!("{name}={version}"))
+}
+
+/// Returns lychee, which checks links.
+pub fn lychee() -> Result<PathBuf> {
+    conda("lychee", "lychee=0.23.0")
 }
 
 /// Returns a `go` that builds our Go modules.

@@ -6,8 +6,9 @@ use std::process::Command;
 
 use anyhow::Result;
 
+use crate::dist::licenses::{Contents, LICENSE, NOTICES};
 use crate::target::Target;
-use crate::{glibc, stage, tools, workspace};
+use crate::{glibc, repository, stage, tools, workspace};
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 
@@ -16,6 +17,9 @@ pub struct Wheel {
     pub name: &'static str,
     /// Lines of `METADATA` besides the name, the version and the license.
     pub metadata: &'static str,
+    /// The path of its description in the checkout.
+    pub readme: &'static str,
+    pub contents: Contents,
     /// The Python and ABI tags.
     pub python: &'static str,
     /// The contents of `entry_points.txt`.
@@ -39,16 +43,19 @@ impl Wheel {
         );
         let info = workspace::empty_dir(tree.join(format!("{name}-{VERSION}.dist-info")))?;
         let project = name.replace('_', "-");
-        fs::write(
-            info.join("METADATA"),
-            format!("Metadata-Version: 2.1\nName: {project}\nVersion: {VERSION}\nLicense: Apache-2.0\n{metadata}"),
-        )?;
+        let mut headers = format!(
+            "Metadata-Version: 2.4\nName: {project}\nVersion: {VERSION}\nLicense-Expression: Apache-2.0\n\
+             License-File: {LICENSE}\nLicense-File: {NOTICES}\nDescription-Content-Type: text/markdown\n{metadata}"
+        );
+        headers.extend(repository::url()?.map(|url| format!("Project-URL: Repository, {url}\n")));
+        let readme = fs::read_to_string(workspace::root().join(self.readme))?;
+        fs::write(info.join("METADATA"), format!("{headers}\n{readme}"))?;
         fs::write(
             info.join("WHEEL"),
             format!("Wheel-Version: 1.0\nGenerator: xtask\nRoot-Is-Purelib: false\nTag: {tag}\n"),
         )?;
         fs::write(info.join("entry_points.txt"), self.entry_points)?;
-        fs::copy(workspace::root().join("LICENSE"), info.join("LICENSE"))?;
+        self.contents.add_licenses(&info.join("licenses"))?;
         let mut wheel = Command::new(tools::python("wheel", tools::WHEEL)?.join("wheel"));
         stage::must(wheel.arg("pack").arg(tree).arg("--dest-dir").arg(to))?;
         Ok(to.join(format!("{name}-{VERSION}-{tag}.whl")))

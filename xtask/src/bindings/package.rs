@@ -8,6 +8,7 @@ use testkit::Playground;
 
 use super::languages::{self, Language};
 use super::{examples, fixtures};
+use crate::dist::licenses::Contents;
 use crate::target::{Build, Target};
 use crate::wheel::{self, Wheel};
 use crate::workspace::{self, Profile};
@@ -17,6 +18,8 @@ use crate::{npm, stage, tools};
 const WHEEL: Wheel = Wheel {
     name: "ferrite_client",
     metadata: "Summary: Client for Ferrite and TiKV: raw key-value operations and transactions\nRequires-Python: >=3.10\n",
+    readme: "bindings/python/README.md",
+    contents: Contents::Client,
     python: "cp310-abi3",
     entry_points: "[pytest11]\nferrite = ferrite_client.pytest_plugin\n",
 };
@@ -29,7 +32,7 @@ pub fn make_and_try(build: impl Into<Build>, language: Language, server: &Path, 
     let package = make(build, language, to)?;
     let sandbox = workspace::empty_dir(workspace::target().join("bindings/tried").join(language.name()))?;
     // Each installs the package, and returns the command that runs the minimal example.
-    let mut first = match language {
+    let first = match language {
         Language::C => c(build.target, &package, &sandbox)?,
         _ if !build.target.is_host() => return Ok(package),
         Language::Cpp => cpp(&package, &sandbox)?,
@@ -37,13 +40,19 @@ pub fn make_and_try(build: impl Into<Build>, language: Language, server: &Path, 
         Language::Java => java(&package),
         Language::Node => node(&package, &sandbox)?,
     };
-    let database = Playground::start(&build.target.runnable(server)?, &[])?;
-    // Cargo adds the target directory to this path, which would hide a library that the package lacks.
-    first.env_remove("LD_LIBRARY_PATH");
-    let output = stage::output(first.current_dir(&sandbox).arg(database.pd()))?;
-    ensure!(output.contains("hello"), "the example did not read back its value: {output}");
+    run_first(first, &build.target.runnable(server)?, &sandbox)?;
     eprintln!("the package is {}", package.display());
     Ok(package)
+}
+
+/// Runs the command of a minimal example in `dir`, against a database of the binary `server`.
+pub fn run_first(mut first: Command, server: &Path, dir: &Path) -> Result<()> {
+    let database = Playground::start(server, &[])?;
+    // Cargo adds the target directory to this path, which would hide a library that the package lacks.
+    first.env_remove("LD_LIBRARY_PATH");
+    let output = stage::output(first.current_dir(dir).arg(database.pd()))?;
+    ensure!(output.contains("hello"), "the example did not read back its value: {output}");
+    Ok(())
 }
 
 /// Tests `pip install ./bindings/python`, which compiles the client with maturin, against the binary `server`.
@@ -86,6 +95,7 @@ fn make(build: Build, language: Language, to: &Path) -> Result<PathBuf> {
             WHEEL.pack(&staged, &languages::library(build, "_native"), build.target, to)
         }
         Language::Java => {
+            Contents::Client.add_licenses(&staged.join("classes/META-INF"))?;
             languages::jar(build, &staged)?;
             let jar = to.join("ferrite-client.jar");
             languages::copy(&staged.join("ferrite-client.jar"), &jar)?;
@@ -93,7 +103,7 @@ fn make(build: Build, language: Language, to: &Path) -> Result<PathBuf> {
         }
         Language::Node => {
             languages::node_package(build, &staged)?;
-            npm::pack(&staged, build.target, to)
+            npm::pack(&staged, Contents::Client, build.target, to)
         }
     }
 }
@@ -117,6 +127,7 @@ fn archive(build: Build, staged: &Path, to: &Path) -> Result<PathBuf> {
     for library in ["libferrite_client.so", "libferrite_client.a"] {
         languages::strip(build.target, &root.join("lib").join(library))?;
     }
+    Contents::Client.add_licenses(&root.join("share/doc/ferrite-client"))?;
     let archive = to.join(format!("{name}.tar.gz"));
     stage::must(Command::new("tar").arg("-czf").arg(&archive).arg("-C").arg(staged).arg(&name))?;
     Ok(archive)
@@ -173,7 +184,8 @@ fn python(package: &Path, sandbox: &Path) -> Result<Command> {
     Ok(command)
 }
 
-fn java(package: &Path) -> Command {
+/// Returns the command that runs the minimal example with the jar `package`.
+pub fn java(package: &Path) -> Command {
     let mut command = Command::new("java");
     command.arg("-cp").arg(package).arg(first(Language::Java));
     command

@@ -1,62 +1,40 @@
-//! Builds the wheel and the npm package that contain `ferrite`. Each is tested beside the client's package, with the test that
-//! the client's page shows.
+//! Builds the wheel and the npm package that contain `ferrite`.
 
-use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::path::Path;
 
 use anyhow::Result;
 
+use super::licenses::Contents;
 use super::{VERSION, copy, write};
-use crate::bindings::{Language, fixtures};
+use crate::bindings::Language;
 use crate::target::Target;
-use crate::wheel::{self, Wheel};
-use crate::{npm, stage, tools, workspace};
+use crate::wheel::Wheel;
+use crate::{npm, workspace};
 
 const WHEEL: Wheel = Wheel {
     name: "ferrite_server",
     metadata: "Summary: The server and command line of Ferrite, a transactional key-value database\n",
+    readme: "packaging/server-readme.md",
+    contents: Contents::Server,
     python: "py3-none",
     entry_points: "",
 };
 
-/// Builds the package of `language` in `out`, if it has one. `client` is the package of its client.
-/// Another architecture's package is not tested.
-pub fn make_and_try(language: Language, target: Target, server: &Path, client: PathBuf, out: &Path) -> Result<()> {
-    let sandbox = workspace::empty_dir(workspace::target().join("dist-test"))?;
-    let tree = sandbox.join("package");
-    let package = match language {
-        Language::Python => make_wheel(target, server, &tree, out)?,
+/// Builds the package of `language` in `out`, if it has one.
+pub fn make(language: Language, target: Target, server: &Path, out: &Path) -> Result<()> {
+    let tree = workspace::empty_dir(workspace::target().join("dist-staging"))?;
+    match language {
+        Language::Python => {
+            copy(server, &WHEEL.scripts(&tree).join("ferrite"))?;
+            WHEEL.pack(&tree, server, target, out)?;
+        }
         Language::Node => make_npm_package(target, server, &tree, out)?,
-        Language::C | Language::Cpp | Language::Java => return Ok(()),
-    };
-    if target.is_host() {
-        let install = if language == Language::Python {
-            install_wheels
-        } else {
-            install_npm_packages
-        };
-        let mut test = install(&[package, client], &sandbox)?;
-        test.arg(fixtures::write_example(language, &sandbox)?).current_dir(&sandbox);
-        stage::must(test.env_remove("FERRITE_BIN").env_remove(fixtures::RUNNING_SERVER))?;
+        Language::C | Language::Cpp | Language::Java => {}
     }
-    Ok(std::fs::remove_dir_all(sandbox)?)
+    Ok(std::fs::remove_dir_all(tree)?)
 }
 
-fn make_wheel(target: Target, server: &Path, tree: &Path, out: &Path) -> Result<PathBuf> {
-    copy(server, &WHEEL.scripts(tree).join("ferrite"))?;
-    WHEEL.pack(tree, server, target, out)
-}
-
-/// Returns the test runner.
-fn install_wheels(packages: &[PathBuf], sandbox: &Path) -> Result<Command> {
-    let bin = wheel::install(packages, &sandbox.join("venv"))?;
-    stage::must(Command::new(bin.join("ferrite")).arg("--version"))?;
-    let mut pip = Command::new(bin.join("pip"));
-    stage::must(pip.args(["install", "--quiet", "--disable-pip-version-check", tools::PYTEST]))?;
-    Ok(Command::new(bin.join("pytest")))
-}
-
-fn make_npm_package(target: Target, server: &Path, tree: &Path, out: &Path) -> Result<PathBuf> {
+fn make_npm_package(target: Target, server: &Path, tree: &Path, out: &Path) -> Result<()> {
     let manifest = serde_json::json!({
         "name": "ferrite-server",
         "version": VERSION,
@@ -67,13 +45,6 @@ fn make_npm_package(target: Target, server: &Path, tree: &Path, out: &Path) -> R
     });
     write(&tree.join("package.json"), &format!("{manifest:#}\n"))?;
     copy(server, &tree.join("bin/ferrite"))?;
-    copy(&workspace::root().join("LICENSE"), &tree.join("LICENSE"))?;
-    npm::pack(tree, target, out)
-}
-
-/// Returns the test runner.
-fn install_npm_packages(packages: &[PathBuf], sandbox: &Path) -> Result<Command> {
-    npm::install(packages, sandbox)?;
-    stage::must(Command::new(sandbox.join("node_modules/.bin/ferrite")).arg("--version"))?;
-    Ok(Command::new("node"))
+    copy(&workspace::root().join(WHEEL.readme), &tree.join("README.md"))?;
+    npm::pack(tree, Contents::Server, target, out).map(drop)
 }
