@@ -31,6 +31,7 @@ const BUGS: &[(&str, &str, &str)] = &[
     ("role-ignores-switchover", "switch-over", "its status is healthy"),
     ("role-allows-admin-changes", "tenant,standby,tenant:on=1,wait", "was undone"),
     ("role-advises-promote", "standby,advice", "two primaries"),
+    ("swap-is-not-noticed", "standby:pick=6", "with its own standby"),
     (
         "standby-forgets-revocations",
         "revoke-certificate,fail-over",

@@ -9,6 +9,8 @@ base::injected_bugs! {
         StandbyForgetsRevocations = "standby-forgets-revocations",
         /// A divided standby takes a recovery point before all parts have reached it.
         StandbyIgnoresSlowPart = "standby-ignores-slow-part",
+        /// A primary that is told to follow its own standby asks for a confirmation to overwrite its keys.
+        SwapIsNotNoticed = "swap-is-not-noticed",
         /// `backup schedule run` is satisfied by a resumed backup, whose snapshot is older than that command.
         ResumedBackupServesLaterRequest = "resumed-backup-serves-later-request",
         /// A copy of a cluster writes to the directory of its original.

@@ -8,7 +8,7 @@
 
 use std::rc::Rc;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use base::log::chain;
 use base::{Ts, runtime};
 use client::Api;
@@ -22,7 +22,7 @@ use recovery::{Site, lease};
 
 use super::World;
 use super::cluster::{KINDS, site, zones};
-use super::operator::TIMEOUT;
+use super::operator::{Exit, TIMEOUT};
 use crate::process::{Process, Program};
 use crate::servers::TIMINGS;
 use crate::step::Step;
@@ -109,7 +109,38 @@ impl World {
         {
             let pair = self.pair_mut();
             (pair.phase, pair.is_exclusive) = (Phase::Following, true);
+            if step.pick == 6 && pair.keys.is_empty() {
+                self.swap_clusters().await?;
+            }
         }
+        Ok(())
+    }
+
+    /// Tells the primary to follow its own standby, as an operator who has swapped the profiles.
+    async fn swap_clusters(&mut self) -> Result<()> {
+        let (pair, notify) = (*self.pair_mut(), self.notices());
+        let command = async move |primary: Site| {
+            let follower = Follower {
+                source: &site(pair.target),
+                target: &primary,
+                options: &FollowOptions::default(),
+                stop: &Stop::default(),
+                notify: &notify,
+            };
+            Ok(follower.run().await.map(drop)?)
+        };
+        match self.attempt(pair.source, command).await? {
+            Exit::Done(()) => bail!("the primary has followed its own standby"),
+            Exit::Failed(error) => ensure!(
+                !matches!(
+                    error.downcast_ref().map(transfer::Error::root),
+                    Some(transfer::Error::WouldOverwrite { .. })
+                ),
+                "the command advises overwriting the primary with its own standby"
+            ),
+            Exit::Killed => {}
+        }
+        self.count("swapped");
         Ok(())
     }
 

@@ -27,7 +27,7 @@ use bytes::Bytes;
 use client::KeyRange;
 use futures::StreamExt;
 use futures::future::{OptionFuture, join_all};
-use proto::ferrite_backup::{Job, StandbyCheckpoint, StandbySource};
+use proto::ferrite_backup::{Job, StandbyCheckpoint};
 use storage::ApiVersion;
 
 use self::apply::Applier;
@@ -421,18 +421,7 @@ impl Session<'_> {
     }
 
     async fn store_upstream<'j>(&self, jobs: impl IntoIterator<Item = &'j Job>) -> Result<()> {
-        let target = StandbySource {
-            cluster_id: self.route.to.pd().cluster_id(),
-            keyspace_id: self.route.to.keyspace_id,
-        };
-        let upstream = lineage::upstream(jobs, &target)?;
-        // A standby of all keyspaces includes each single one.
-        let Route { from, to, .. } = self.route;
-        let is_between_keyspaces = from.keyspace_id.is_some() && to.keyspace_id.is_some();
-        let mut of_target = upstream.iter().filter(|source| source.cluster_id == target.cluster_id);
-        if of_target.any(|source| to.has_all_keyspaces || (is_between_keyspaces && source.keyspace_id.is_none())) {
-            return Err(Error::Cycle);
-        }
+        let upstream = lineage::upstream_of(self.route, jobs)?;
         let has_changed = self.state.borrow().upstream != upstream;
         if has_changed {
             self.update(|state| state.upstream = upstream);

@@ -7,13 +7,31 @@
 use prost::Message;
 use proto::ferrite_backup::{Job, StandbyCheckpoint, StandbySource};
 
+use crate::standby::Route;
 use crate::transfer::standby_job::is_standby;
 use crate::transfer::{Error, Result};
 
 const UPSTREAM_MAX: usize = 64;
 
-/// Returns the clusters that these jobs of the source follow. Fails if `target` is one of them.
-pub(super) fn upstream<'j>(jobs: impl IntoIterator<Item = &'j Job>, target: &StandbySource) -> Result<Vec<StandbySource>> {
+/// Returns the clusters that these jobs of the route's source follow. Fails if they follow keys of its target.
+pub(super) fn upstream_of<'j>(route: &Route, jobs: impl IntoIterator<Item = &'j Job>) -> Result<Vec<StandbySource>> {
+    let Route { from, to, .. } = route;
+    let target = StandbySource {
+        cluster_id: to.pd().cluster_id(),
+        keyspace_id: to.keyspace_id,
+    };
+    let upstream = upstream(jobs, &target)?;
+    // A standby of all keyspaces includes each single one.
+    let is_between_keyspaces = from.keyspace_id.is_some() && to.keyspace_id.is_some();
+    let mut of_target = upstream.iter().filter(|source| source.cluster_id == target.cluster_id);
+    if of_target.any(|source| to.has_all_keyspaces || (is_between_keyspaces && source.keyspace_id.is_none())) {
+        return Err(Error::Cycle);
+    }
+    Ok(upstream)
+}
+
+/// Fails if the jobs follow exactly `target`.
+fn upstream<'j>(jobs: impl IntoIterator<Item = &'j Job>, target: &StandbySource) -> Result<Vec<StandbySource>> {
     let standbys = jobs.into_iter().filter(|job| is_standby(job));
     let states = standbys.filter_map(|job| StandbyCheckpoint::decode(job.checkpoint.clone()).ok());
     let mut found = Vec::new();

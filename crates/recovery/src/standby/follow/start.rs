@@ -7,7 +7,8 @@ use proto::ferrite_backup::{Job, StandbyCheckpoint, StandbyLink};
 use storage::ApiVersion;
 
 use super::host::Host;
-use super::{Group, Session, tenants};
+use super::{Group, Session, lineage, tenants};
+use crate::injected_bugs::{self, Bug};
 use crate::lease;
 use crate::standby::losses::Losses;
 use crate::standby::{Route, safe_point_name, source_clock};
@@ -32,6 +33,11 @@ impl Group<'_> {
         for route in new {
             check_no_other_standby(lease::unfinished(self.connections, std::slice::from_ref(&route.span)).await?)?;
             if !self.options.overwrite {
+                // Otherwise the error would advise overwriting a primary with its own standby.
+                if !injected_bugs::on(Bug::SwapIsNotNoticed) {
+                    let survey = Origin::new(&route.from, &route.range).await?.survey().await?;
+                    lineage::upstream_of(route, survey.begun.iter().chain(&survey.confined))?;
+                }
                 losses
                     .count(route, &Source::new(&route.from, None).await?, self.notify)
                     .await?;
