@@ -40,6 +40,11 @@ pub enum Error {
     Stalled(Span),
     #[error("its follower has ended by itself; see the agent's log")]
     FollowerEnded,
+    #[error(
+        "this cluster has keys of its own, and following the source deletes {deleted} of them and overwrites {overwritten}; to \
+         keep them, remove the schedule; to give them up, run `ferrite ctl standby follow --yes` until it has copied the source"
+    )]
+    WouldOverwrite { deleted: u64, overwritten: u64 },
     #[error("cannot start its process")]
     Launch(#[source] std::io::Error),
     #[error("its process has ended with {0}; see the agent's log")]
@@ -55,7 +60,7 @@ pub enum Error {
     #[error(transparent)]
     Backup(#[from] backup::Error),
     #[error(transparent)]
-    Standby(#[from] transfer::Error),
+    Standby(transfer::Error),
 }
 
 /// What a worker adds to the agent's log.
@@ -81,6 +86,18 @@ impl Error {
     }
 }
 
+impl From<transfer::Error> for Error {
+    fn from(error: transfer::Error) -> Error {
+        match *error.root() {
+            // Its own text advises --yes, which a schedule does not have.
+            transfer::Error::WouldOverwrite {
+                deleted, overwritten, ..
+            } => Error::WouldOverwrite { deleted, overwritten },
+            _ => Error::Standby(error),
+        }
+    }
+}
+
 impl fmt::Display for Notice {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -94,5 +111,24 @@ impl fmt::Display for Notice {
             Notice::Failed(error) => write!(f, "warning: {}", chain(error)),
             Notice::Ended(outcome) => write!(f, "the run has {}", outcome.name()),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_standby_that_would_overwrite_keys_names_the_command_that_may() {
+        let error = Error::from(transfer::Error::WouldOverwrite {
+            key: "secret".into(),
+            deleted: 2,
+            overwritten: 3,
+        });
+        let text = failures::describe(&error);
+        for part in ["deletes 2", "overwrites 3", "`ferrite ctl standby follow --yes`"] {
+            assert!(text.contains(part), "{text}");
+        }
+        assert!(text == error.to_string() && !text.contains("secret"), "{text}");
     }
 }
