@@ -7,9 +7,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
-use anyhow::{Result, anyhow, ensure};
+use anyhow::{Context, Result, anyhow, ensure};
 use toml::Value;
-use toml::de::{DeTable, DeValue};
+use toml_edit::{ArrayOfTables, DocumentMut, Item, Table};
 
 /// The lists that are merged name by name.
 const HOST_LISTS: [&str; 2] = ["peer-allowed-cn", "admin-allowed-cn"];
@@ -20,8 +20,16 @@ pub struct Merged {
     pub kept: Vec<String>,
 }
 
-/// The lines that start a section, such as `[server]`, and a key in it.
-type Name = (String, String);
+/// The header of a section, and a key in it.
+type Name = (Vec<Part>, String);
+
+/// One of the dotted parts of a header.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct Part {
+    key: String,
+    /// Identifies a repeated section, such as `[[destinations]]`.
+    name: Option<String>,
+}
 
 #[derive(Default)]
 struct Document {
@@ -38,10 +46,11 @@ pub fn settings(base: &str, local: &str, new: &str) -> Result<Merged> {
     };
     let (base, local, new) = (Document::parse(base)?, Document::parse(local)?, Document::parse(new)?);
     for name @ (section, key) in BTreeSet::from_iter(base.values.keys().chain(new.values.keys())) {
+        let is_destination = section.last().is_some_and(|part| part.name.is_some()) || header(section) == "backup";
         let value = match [&base, &local, &new].map(|document| document.values.get(name)) {
             [base, local, new] if new == base || new == local => continue,
             // A schedule may still use the destination.
-            [_, _, None] if section.starts_with("[[") || section == "[backup]" => continue,
+            [_, _, None] if is_destination => continue,
             [base, local, new] if local == base => new.cloned(),
             // An empty list allows every name.
             [base, Some(Value::Array(local)), Some(Value::Array(new))]
@@ -83,36 +92,65 @@ fn list(base: &[Value], local: &[Value], new: &[Value]) -> Vec<Value> {
 /// Changes, adds or removes one setting, and verifies that no other has changed.
 fn set(text: &mut String, name: &Name, value: Option<Value>) -> Result<()> {
     let (Document { mut values, spans }, (section, key)) = (Document::parse(text)?, name);
-    let line_start = |span: &Range<usize>| text[..span.start].rfind('\n').map_or(0, |end| end + 1);
-    let (range, replacement) = match (spans.get(name), &value) {
-        (Some(span), Some(value)) => (span.clone(), value.to_string()),
-        (Some(span), None) => (line_start(span)..span.end, String::new()),
-        (None, Some(value)) => {
-            let after_header = format!("\n{text}")
-                .find(&format!("\n{section}\n"))
-                .map(|at| at + section.len() + 1);
-            let neighbor = spans.iter().find(|((other, _), _)| other == section);
-            match after_header.or(neighbor.map(|(_, span)| line_start(span))) {
-                Some(at) => (at..at, format!("{key} = {value}\n")),
-                None => (text.len()..text.len(), format!("\n{section}\n{key} = {value}\n")),
-            }
-        }
-        (None, None) => return Ok(()),
+    let failure = || {
+        let header = header(section);
+        format!("cannot update {key}, because the file lays out its tables differently; give it a section [{header}]")
     };
-    text.replace_range(range, &replacement);
+    match (&value, spans.get(name)) {
+        (Some(value), _) => {
+            let mut document: DocumentMut = text.parse().ok().with_context(failure)?;
+            let table = section.iter().try_fold(document.as_table_mut(), open).with_context(failure)?;
+            let mut new: toml_edit::Value = value.to_string().parse().ok().with_context(failure)?;
+            let item = table.entry(key).or_insert(Item::None);
+            if let Some(old) = item.as_value() {
+                *new.decor_mut() = old.decor().clone();
+            }
+            *item = Item::Value(new);
+            *text = document.to_string();
+        }
+        // `Table::remove` would also remove the comments around the setting.
+        (None, Some(span)) => {
+            let line_start = text[..span.start].rfind('\n').map_or(0, |end| end + 1);
+            text.replace_range(line_start..span.end, "");
+        }
+        (None, None) => {}
+    }
     values.remove(name);
     values.extend(value.map(|value| (name.clone(), value)));
-    ensure!(
-        Document::parse(text).is_ok_and(|edited| edited.values == values),
-        "cannot update {key}, because the file uses inline tables or dotted keys; give it a section {section}"
-    );
+    ensure!(Document::parse(text).is_ok_and(|edited| edited.values == values), failure());
     Ok(())
+}
+
+/// Returns a section of `parent`, after adding it if it is missing. Returns `None` if its key holds something else.
+fn open<'a>(parent: &'a mut Table, part: &Part) -> Option<&'a mut Table> {
+    let (entry, mut added) = (parent.entry(&part.key), Table::new());
+    let Some(name) = &part.name else {
+        // It gets a header only if it gets a setting.
+        added.set_implicit(true);
+        return entry.or_insert(Item::Table(added)).as_table_mut();
+    };
+    let tables = entry
+        .or_insert(Item::ArrayOfTables(ArrayOfTables::new()))
+        .as_array_of_tables_mut()?;
+    if !tables.iter().any(|table| name_of(table) == name) {
+        added.insert("name", toml_edit::value(name));
+        tables.push(added);
+    }
+    tables.iter_mut().filter(|table| name_of(table) == name).last()
+}
+
+fn name_of(table: &Table) -> &str {
+    table.get("name").and_then(Item::as_str).unwrap_or_default()
+}
+
+fn header(section: &[Part]) -> String {
+    Vec::from_iter(section.iter().map(|part| part.key.as_str())).join(".")
 }
 
 impl Document {
     /// An error does not quote the line, which may contain credentials.
     fn parse(text: &str) -> Result<Document> {
-        let table = DeTable::parse(text).map_err(|error| {
+        let parsed = toml_edit::Document::parse(text).map_err(|error| {
             let before = text.bytes().take(error.span().unwrap_or_default().start);
             anyhow!(
                 "line {}: {}",
@@ -121,36 +159,33 @@ impl Document {
             )
         })?;
         let mut document = Document::default();
-        document.add(text, "", "", table.get_ref());
+        document.add(text, &[], parsed.as_table());
         Ok(document)
     }
 
-    /// Adds the table with the dotted `prefix`. A repeated section is identified by its `name`. An inline table is one value.
-    fn add(&mut self, text: &str, prefix: &str, section: &str, table: &DeTable<'_>) {
-        for (key, value) in table {
-            let (key, source) = (key.get_ref().to_string(), &text[value.span()]);
-            match value.get_ref() {
-                DeValue::Table(inner) if !source.starts_with('{') => {
-                    self.add(text, &format!("{prefix}{key}."), &format!("[{prefix}{key}]"), inner);
-                }
-                DeValue::Array(items) if source.starts_with("[[") => {
-                    for inner in items.iter().filter_map(|item| item.get_ref().as_table()) {
-                        let name = inner.get("name").and_then(|name| name.get_ref().as_str()).unwrap_or_default();
-                        self.add(
-                            text,
-                            &format!("{prefix}{key}."),
-                            &format!("[[{prefix}{key}]]\nname = {name:?}"),
-                            inner,
-                        );
+    /// Adds the settings of `table` and of the sections below it. An inline table is one value.
+    fn add(&mut self, text: &str, section: &[Part], table: &Table) {
+        let is_repeated = section.last().is_some_and(|part| part.name.is_some());
+        for (key, item) in table {
+            let below = |name: Option<&str>| {
+                let (key, name) = (key.to_owned(), name.map(str::to_owned));
+                [section, &[Part { key, name }]].concat()
+            };
+            match item {
+                Item::Table(inner) => self.add(text, &below(None), inner),
+                Item::ArrayOfTables(tables) => {
+                    for inner in tables {
+                        self.add(text, &below(Some(name_of(inner))), inner);
                     }
                 }
-                _ if key == "name" && section.starts_with("[[") => {}
-                _ => {
-                    let name = (section.to_owned(), key);
+                Item::Value(value) if !(is_repeated && key == "name") => {
+                    let span = value.span().expect("a parsed value has a span");
+                    let (name, source) = ((section.to_vec(), key.to_owned()), &text[span.clone()]);
                     self.values
                         .insert(name.clone(), source.parse().unwrap_or_else(|_| source.into()));
-                    self.spans.insert(name, value.span());
+                    self.spans.insert(name, span);
                 }
+                Item::Value(_) | Item::None => {}
             }
         }
     }
@@ -166,7 +201,7 @@ mod tests {
         let local = "[a] # ours\nfree = 1 # why\nedited = 7\ngone = 1\npeer-allowed-cn = [\n  '1', '2', 'tools',\n]";
         let new = "[a]\nfree = 2\nedited = 2\ndeleted = 2\nadded = 2\npeer-allowed-cn = ['1', '3', '4']\n[b.c]\nd = { e = 2 }";
         let Merged { text, kept } = settings(base, local, new).unwrap();
-        let expected = "[a] # ours\nfree = 2 # why\nadded = 2\nedited = 7\n\npeer-allowed-cn = [\"1\", \"tools\", \"4\"]\n\
+        let expected = "[a] # ours\nfree = 2 # why\nedited = 7\n\npeer-allowed-cn = [\"1\", \"tools\", \"4\"]\nadded = 2\n\n\
                         [b.c]\nd = { e = 2 }\n";
         assert_eq!((text.as_str(), kept.join(" ").as_str()), (expected, "deleted edited"));
         assert_eq!(
@@ -185,8 +220,20 @@ mod tests {
     }
 
     #[test]
+    fn dotted_keys_can_be_extended() {
+        assert_eq!(settings("", "a.b = 1", "[a]\nc = 2").unwrap().text, "a.b = 1\na.c = 2\n");
+    }
+
+    #[test]
+    fn comments_stay_around_a_removed_and_a_changed_setting() {
+        let local = "# first\nchanged = 1\n# second\ngone = 1 # third\n";
+        let merged = settings("changed = 1\ngone = 1", local, "changed = 2").unwrap();
+        assert_eq!(merged.text, "# first\nchanged = 2\n# second\n # third\n");
+    }
+
+    #[test]
     fn a_layout_that_cannot_be_edited_is_an_error() {
-        for local in ["a = { b = 1 }", "a.b = 1"] {
+        for local in ["a = { b = 1 }", "[a.c]\nb = 1"] {
             let error = settings("", local, "[a]\nc = 2").err().expect(local).to_string();
             assert!(error.starts_with("cannot update c"), "{error}");
         }
