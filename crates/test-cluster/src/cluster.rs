@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
-use std::process::{Command, Output};
+use std::process::Output;
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow};
@@ -10,7 +10,9 @@ use serde_json::Value;
 use tempfile::{NamedTempFile, TempDir};
 
 use crate::http::tls_flags;
-use crate::{Host, Launch, Node, Part, must};
+use crate::{Ctl, Host, Launch, Node, Part, must};
+
+const CTL_TIMEOUT: &str = "60s";
 
 /// PD and store processes, which are all killed when the cluster is dropped.
 pub struct Cluster {
@@ -181,11 +183,36 @@ impl Cluster {
         node.must_be_ready();
     }
 
+    /// Prepares `ferrite ctl` with the cluster's addresses, timings and TLS flags.
+    pub fn new_ctl(&self) -> Ctl<'_> {
+        self.new_ctl_bare().args(tls_flags(&self.launch.args))
+    }
+
+    /// Like [`Cluster::new_ctl`], without the TLS flags.
+    pub fn new_ctl_bare(&self) -> Ctl<'_> {
+        Ctl::of_cluster(&self.launch.binary, self)
+    }
+
     /// Runs `ferrite ctl` with these arguments and the cluster's TLS flags.
     pub fn ctl(&self, args: &[&str]) -> Output {
-        let tls = tls_flags(&self.launch.args);
-        let flags = tls.iter().map(String::as_str);
-        self.ctl_bare(&flags.chain(args.iter().copied()).collect::<Vec<_>>())
+        self.new_ctl().args(args).output()
+    }
+
+    /// Like [`Cluster::ctl`], but the command must succeed. Returns its standard output.
+    #[track_caller]
+    pub fn must_ctl(&self, args: &[&str]) -> String {
+        self.new_ctl().args(args).must_succeed()
+    }
+
+    /// Runs `ferrite ctl` with the words of `line`, and a timeout that suits a busy machine.
+    pub fn run(&self, line: &str) -> Output {
+        self.new_ctl().timeout(CTL_TIMEOUT).line(line).output()
+    }
+
+    /// Like [`Cluster::run`], but the command must succeed. Returns its standard output.
+    #[track_caller]
+    pub fn must_run(&self, line: &str) -> String {
+        self.new_ctl().timeout(CTL_TIMEOUT).line(line).must_succeed()
     }
 
     /// Runs `ferrite ctl --json` and returns one object per output line, or none if it fails.
@@ -195,9 +222,7 @@ impl Cluster {
 
     /// Runs `ferrite ctl` without the TLS flags.
     pub fn ctl_bare(&self, args: &[&str]) -> Output {
-        let mut command = Command::new(&self.launch.binary);
-        command.args(["ctl", "--pd-addr", &self.endpoints().join(",")]).args(args);
-        command.envs(self.timings_env()).output().expect("the binary runs")
+        self.new_ctl_bare().args(args).output()
     }
 
     /// Returns the environment that gives a command the cluster's timings.

@@ -1,11 +1,10 @@
 //! Support for the tests of released data and of rolling upgrades: fixtures, released binaries, and `ferrite ctl upgrade`.
 
 use std::collections::BTreeMap;
-use std::io::Write;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::Command;
 
-use crate::{Cluster, Host, Part, TIMEOUT, ferrite, must};
+use crate::{Cluster, Ctl, Host, Part, TIMEOUT, ferrite, must};
 
 /// Returns the binary of a release, which `FERRITE_RELEASED` must name.
 pub fn released() -> String {
@@ -71,24 +70,8 @@ pub fn released_cluster(parts: &[Part], api_version: &str, config: &str) -> Clus
 
 /// Runs `ctl` of `binary`, which must succeed, and returns its output.
 pub fn ctl(binary: &str, cluster: &Cluster, args: &[&str], input: &str) -> String {
-    let mut command = Command::new(binary);
-    command
-        .args(["ctl", "--timeout", "30s", "--pd-addr", &cluster.endpoints().join(",")])
-        .args(args);
-    let mut child = command
-        .stdin(Stdio::piped())
-        .stdout(Stdio::piped())
-        .spawn()
-        .expect("the binary runs");
-    child
-        .stdin
-        .take()
-        .expect("it is piped")
-        .write_all(input.as_bytes())
-        .expect("write the input");
-    let output = child.wait_with_output().expect("read the output");
-    assert!(output.status.success(), "ctl {args:?}: {output:?}");
-    String::from_utf8(output.stdout).expect("text")
+    let ctl = Ctl::of_binary(binary, &cluster.endpoints().join(","));
+    ctl.timeout("30s").args(args).input(input).must_succeed()
 }
 
 /// Runs `ctl` of this version, which must exit with `code` and print `message` to standard error.

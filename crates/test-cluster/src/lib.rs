@@ -11,6 +11,7 @@
 mod agent;
 mod cluster;
 pub mod compat;
+mod ctl;
 mod http;
 mod http_api;
 mod launch;
@@ -21,12 +22,13 @@ use std::time::Duration;
 
 pub use agent::Agent;
 pub use cluster::{Cluster, rows};
+pub use ctl::Ctl;
 pub use http::get;
 pub use http_api::{HttpApi, HttpResponse};
 pub use launch::{Host, Launch, Part, binary, ferrite, free_ports, releases};
 pub use node::Node;
 pub use small_disk::SmallDisk;
-pub use testkit::Playground;
+pub use testkit::{Playground, Wait};
 
 /// The default timeout. It is generous because the machine may be busy, and a passing test never waits this long.
 pub const TIMEOUT: Duration = Duration::from_secs(30);

@@ -20,4 +20,4 @@ pub use playground::Playground;
 pub use ports::free_port;
 pub use process::Process;
 pub use skip::{EXPECTED_SKIPS, ExpectedSkips, SKIP_LOG, has_or_skip, skip_missing};
-pub use wait::wait_until;
+pub use wait::{Wait, wait_until};

@@ -3,14 +3,19 @@
 mod setup;
 
 pub use setup::{Setup, connect_ferrite};
-use test_cluster::TIMEOUT;
+use test_cluster::{TIMEOUT, Wait};
 
-/// Polls until `done` returns true.
-pub async fn wait_until(what: &str, mut done: impl AsyncFnMut() -> bool) {
-    let deadline = base::MonoTime::now() + TIMEOUT;
+/// Polls until `done` returns true, and panics after [`TIMEOUT`].
+pub async fn wait_until(what: &str, done: impl AsyncFnMut() -> bool) {
+    wait_with(Wait::up_to(TIMEOUT).every_ms(10), what, done).await;
+}
+
+/// Like [`Wait::must_hold`], without blocking the runtime.
+pub async fn wait_with(wait: Wait, what: &str, mut done: impl AsyncFnMut() -> bool) {
+    let mut pauses = wait.pauses();
     while !done().await {
-        assert!(base::MonoTime::now() < deadline, "not in time: {what}");
-        tokio::time::sleep(std::time::Duration::from_millis(10)).await;
+        let pause = pauses.next().unwrap_or_else(|| panic!("{}", wait.failure(what)));
+        tokio::time::sleep(pause).await;
     }
 }
 

@@ -12,8 +12,6 @@ mod transfer;
 mod turns;
 mod watch;
 
-use std::process::{Command, Output};
-
 use client::{Api, ClientOptions, Keyspace, RawClient};
 use test_cluster::Cluster;
 
@@ -62,8 +60,7 @@ async fn hot_region_is_split() {
     let pairs = (0..1000).map(|number| (key(number), "value"));
     client.batch_put(pairs).await.expect("batch put");
     let split_keys = || -> Vec<String> {
-        let (code, out, err) = ctl(&cluster, &["region", "--json"]);
-        assert_eq!(code, 0, "{err}");
+        let out = cluster.must_ctl(&["region", "--json"]);
         let parse = |line: &str| serde_json::from_str::<serde_json::Value>(line).expect("an object a line");
         let start = |region: serde_json::Value| region["start"].as_str().unwrap_or_default().to_owned();
         out.lines().map(parse).map(start).filter(|start| !start.is_empty()).collect()
@@ -84,20 +81,11 @@ async fn hot_region_is_split() {
     assert!(*border > key(150) && *border < key(850), "split at {border}");
 }
 
-/// Runs `ferrite ctl`, and returns its exit code, standard output and standard error.
-fn ctl(cluster: &Cluster, line: &[&str]) -> (i32, String, String) {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_ferrite"));
-    command.arg("ctl").args(["--pd-addr", &cluster.endpoints()[0]]).args(line);
-    let Output { status, stdout, stderr } = command.output().expect("the binary runs");
-    let text = |bytes| String::from_utf8(bytes).expect("text");
-    (status.code().expect("ended by itself"), text(stdout), text(stderr))
-}
-
 #[test]
 fn ctl_swaps_deletes_ranges_and_compacts() {
     let cluster = Cluster::one(&[]);
     let run = |line: &str| {
-        let (code, out, _) = ctl(&cluster, &line.split(' ').collect::<Vec<_>>());
+        let (code, out, _) = cluster.new_ctl().line(line).texts();
         (code, out)
     };
     let done = (0, String::new());
@@ -132,11 +120,7 @@ fn ctl_swaps_deletes_ranges_and_compacts() {
 #[test]
 fn ctl_reads_writes_and_inspects_the_cluster() {
     let cluster = Cluster::one(&[]);
-    let done = |line: &[&str]| {
-        let (code, out, err) = ctl(&cluster, line);
-        assert_eq!(code, 0, "{line:?}: {err}");
-        out
-    };
+    let done = |line: &[&str]| cluster.must_ctl(line);
     done(&["put", "a", r"line\n\xff"]);
     done(&["put", "b", "2"]);
     done(&["put", "--hex", "6300", "33"]);
@@ -148,24 +132,27 @@ fn ctl_reads_writes_and_inspects_the_cluster() {
     assert_eq!(done(&["scan", "b", "c"]), "b\t2\n");
     assert_eq!(done(&["scan", "--prefix", "c"]), "c\\x00\t3\n");
     done(&["del", "a"]);
-    assert_eq!(ctl(&cluster, &["get", "a"]), (1, String::new(), "not found\n".into()));
+    assert_eq!(
+        cluster.new_ctl().args(["get", "a"]).texts(),
+        (1, String::new(), "not found\n".into())
+    );
 
     let json = |line: &[&str]| -> serde_json::Value { serde_json::from_str(&done(line)).expect("one object") };
     let store = json(&["store", "--json"]);
     assert_eq!(store["state"], "up");
     let id = store["id"].to_string();
     assert_eq!(json(&["store", &id, "--json"])["address"], store["address"]);
-    assert_eq!(ctl(&cluster, &["store", "99999"]).0, 1);
+    assert_eq!(cluster.new_ctl().args(["store", "99999"]).texts().0, 1);
     let region = json(&["region", "--key", "b", "--json"]);
     assert_eq!(region["leader"], store["id"]);
     assert_eq!(json(&["region", &region["id"].to_string(), "--json"])["id"], region["id"]);
-    assert_eq!(ctl(&cluster, &["region", "99999"]).0, 1);
+    assert_eq!(cluster.new_ctl().args(["region", "99999"]).texts().0, 1);
     assert!(done(&["region"]).starts_with("ID"));
     assert_eq!(json(&["member", "--json"])["role"], "leader");
     let ts = || json(&["tso", "--json"])["ts"].as_u64().expect("a number");
     assert!(ts() < ts());
 
-    let (code, out, err) = ctl(&cluster, &["get", r"bad\q"]);
+    let (code, out, err) = cluster.new_ctl().args(["get", r"bad\q"]).texts();
     assert_eq!((code, out.as_str()), (2, ""));
     assert!(err.contains("cannot be read"), "{err}");
 }

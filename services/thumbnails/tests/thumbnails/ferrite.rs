@@ -27,12 +27,8 @@ fn put(cluster: &Playground, key: &str, value: Vec<u8>) {
     });
 }
 
-fn wait_until(what: &str, mut holds: impl FnMut() -> bool) {
-    let end = MonoTime::now() + TIMEOUT;
-    while !holds() {
-        assert!(MonoTime::now() < end, "timed out waiting: {what}");
-        std::thread::park_timeout(Duration::from_millis(10));
-    }
+fn wait_until(what: &str, holds: impl FnMut() -> bool) {
+    testkit::Wait::up_to(TIMEOUT).every_ms(10).must_hold(what, holds);
 }
 
 fn puts(server: &Server, outcome: &str) -> f64 {

@@ -30,12 +30,12 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
 use std::time::Duration;
 
-use base::{MonoTime, Ts};
+use base::Ts;
 use bytes::Bytes;
 use client::{Api, ClientOptions, Keyspace, Pair, RawClient, ScanOptions, TxnClient, TxnOptions};
 use futures::TryStreamExt;
 use serde_json::Value;
-use test_cluster::Cluster;
+use test_cluster::{Cluster, Wait};
 
 const TIMEOUT: Duration = Duration::from_secs(120);
 
@@ -148,19 +148,8 @@ impl Backups {
 }
 
 fn command(cluster: &Cluster, args: &[&str]) -> Command {
-    let mut command = Command::new(test_cluster::ferrite());
-    command
-        .env_clear()
-        .envs(cluster.timings_env())
-        .args([
-            "ctl",
-            "--json",
-            "--timeout",
-            "60s",
-            "--pd-addr",
-            &cluster.endpoints().join(","),
-        ])
-        .args(args);
+    let mut command = cluster.new_ctl_bare().timeout("60s").line("--json").args(args).into_command();
+    command.env_clear().envs(cluster.timings_env());
     command
 }
 
@@ -191,12 +180,8 @@ fn column(cluster: &Cluster, args: &[&str], field: &str) -> Vec<Value> {
     rows.iter().map(|row| row[field].clone()).collect()
 }
 
-async fn wait_until(what: &str, mut condition: impl AsyncFnMut() -> bool) {
-    let deadline = MonoTime::now() + TIMEOUT;
-    while !condition().await {
-        assert!(MonoTime::now() < deadline, "timed out waiting for {what}");
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+async fn wait_until(what: &str, condition: impl AsyncFnMut() -> bool) {
+    cluster_tests::wait_with(Wait::up_to(TIMEOUT).every_ms(20), what, condition).await;
 }
 
 fn files(directory: impl AsRef<Path>, suffix: &str) -> Vec<PathBuf> {

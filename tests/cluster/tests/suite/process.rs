@@ -25,8 +25,7 @@ use std::path::Path;
 use std::process::{Command, ExitStatus, Output, Stdio};
 use std::time::Duration;
 
-use base::MonoTime;
-use testkit::Process;
+use testkit::{Process, Wait};
 
 /// The default timeout. It is generous because the machine may be busy, and a passing test never waits this long.
 const TIMEOUT: Duration = Duration::from_secs(20);
@@ -161,15 +160,8 @@ impl Server {
 }
 
 /// Polls `ask` until it returns a value.
-fn must<T>(what: &str, mut ask: impl FnMut() -> Option<T>) -> T {
-    let deadline = MonoTime::now() + TIMEOUT;
-    loop {
-        if let Some(answer) = ask() {
-            return answer;
-        }
-        assert!(MonoTime::now() < deadline, "gave up waiting until {what}");
-        std::thread::park_timeout(Duration::from_millis(5));
-    }
+fn must<T>(what: &str, ask: impl FnMut() -> Option<T>) -> T {
+    Wait::up_to(TIMEOUT).every_ms(5).must_get(what, ask)
 }
 
 /// Sends `GET url`, and returns the status code and body.

@@ -133,11 +133,6 @@ fn replace_dir(target: &Path, source: &Path) {
     must_run(Command::new("cp").arg("-a").args([source, target]));
 }
 
-fn must_ctl(cluster: &Cluster, args: &[&str]) {
-    let output = cluster.ctl(args);
-    assert!(output.status.success(), "{output:?}");
-}
-
 #[test]
 fn wrong_cluster() {
     let mut other = Cluster::one(&V2);
@@ -168,7 +163,7 @@ fn wrong_api_version() {
         must_reject_with(node, "--api-version v1", "", "store holds data of API version v2");
     }
     let mut cluster = Cluster::one(&V2);
-    must_ctl(&cluster, &["--keyspace", "DEFAULT", "put", "key", "value"]);
+    cluster.must_ctl(&["--keyspace", "DEFAULT", "put", "key", "value"]);
     let mut new = Cluster::stopped(Host::on_loopback(1), &[Part::Both], &[]);
     let (join, reason) = (
         format!("--join {}", cluster.endpoints()[0]),
@@ -301,7 +296,7 @@ fn removed_store_or_conflict_with_another_store() {
     cluster.nodes[0].start();
     cluster.nodes[0].must_be_ready();
 
-    must_ctl(&cluster, &["store", "drain", &id]);
+    cluster.must_ctl(&["store", "drain", &id]);
     let deadline = MonoTime::now() + 2 * TIMEOUT;
     while !cluster.ctl_json(&["store"]).iter().any(|store| store["state"] == "removed") {
         assert!(MonoTime::now() < deadline, "{:?}", cluster.ctl_json(&["store"]));
@@ -323,7 +318,7 @@ fn one_of_three_combined_nodes() {
     let mut cluster = Cluster::start(&[Part::Both; 3], &[]);
     let mut copy = Cluster::stopped(Host::on_loopback(1), &[Part::Both], &[]);
     cluster.nodes[2].stop();
-    must_ctl(&cluster, &["tso"]);
+    cluster.must_ctl(&["tso"]);
     must_reject_with(&mut cluster.nodes[2], "", LONG_LEASE, "raft.lease = 4000ms");
 
     fs::create_dir_all(copy.nodes[0].data_dir()).unwrap();

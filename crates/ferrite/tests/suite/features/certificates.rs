@@ -7,8 +7,6 @@ use client::{Profile, RawClient};
 use tempfile::TempDir;
 use test_cluster::{Agent, Cluster};
 
-use super::ctl;
-
 /// Runs `ferrite` in `dir`, and returns all that it prints.
 #[track_caller]
 fn ferrite(dir: &TempDir, line: &str, exit_code: i32) -> String {
@@ -67,11 +65,11 @@ async fn a_new_tenant_connects_with_its_profile() {
     options.deadline *= 12;
     let client = RawClient::connect(&profile.endpoints, options).await.unwrap();
     client.put("raw", "value").await.unwrap();
-    assert_eq!(ctl(&cluster, "--keyspace shop get raw"), "value\n");
+    assert_eq!(cluster.must_run("--keyspace shop get raw"), "value\n");
 
     // A renewal keeps a grant that was reduced.
     let before = fs::read(&profile.path).unwrap();
-    ctl(&cluster, "grant shop read --keyspace shop");
+    cluster.must_run("grant shop read --keyspace shop");
     ctl_as("admin", &dir, "tenant create shop", 0);
     assert_ne!(fs::read(&profile.path).unwrap(), before);
     assert_eq!(ctl_as("shop", &dir, "get --txn greeting", 0), "hello\n");
@@ -81,7 +79,7 @@ async fn a_new_tenant_connects_with_its_profile() {
     for (line, reason) in [("node", "choose another name"), ("bank --dir other", "another CA")] {
         assert!(ctl_as("admin", &dir, &format!("tenant create {line}"), 2).contains(reason));
     }
-    assert_eq!(ctl(&cluster, "keyspace --json").lines().count(), 2);
+    assert_eq!(cluster.must_run("keyspace --json").lines().count(), 2);
 
     // A replacement locks out an open connection, keeps the grant, and reaches a running client through its file.
     fs::write(dir.path().join("leaked.profile"), before).unwrap();
@@ -176,9 +174,9 @@ fn a_tenant_gets_no_access_by_accident() {
 
     ctl_as("admin", &dir, "tenant create teller --keyspace bank", 0);
     fs::remove_file(path("teller")).unwrap();
-    ctl(&cluster, "revoke bank");
+    cluster.must_run("revoke bank");
     ferrite(&dir, "bundle create planned", 0);
-    let grants = ctl(&cluster, "grants");
+    let grants = cluster.must_run("grants");
     for (name, reason) in [
         ("teller", "a grant for bank"),
         ("bank", "revoked"),
@@ -198,8 +196,8 @@ fn a_tenant_gets_no_access_by_accident() {
         let error = ctl_as("admin", &dir, line, 2);
         assert!(error.contains(reason), "{line}: {error}");
     }
-    assert_eq!(ctl(&cluster, "grants"), grants);
-    assert_eq!(ctl(&cluster, "certificates revoked --json"), "");
+    assert_eq!(cluster.must_run("grants"), grants);
+    assert_eq!(cluster.must_run("certificates revoked --json"), "");
 
     ctl_as("admin", &dir, "tenant replace bank", 0);
     ctl_as("bank", &dir, "put a 1", 0);
@@ -246,7 +244,7 @@ fn no_output_has_a_key_that_was_given_in_place_of_a_path() {
 #[test]
 fn concurrent_commands_without_a_profile_give_a_tenant_the_entry_port() {
     let (cluster, dir) = start("v2");
-    let create = || ctl(&cluster, &format!("tenant create shop --dir {}", dir.path().display()));
+    let create = || cluster.must_run(&format!("tenant create shop --dir {}", dir.path().display()));
     std::thread::scope(|scope| {
         scope.spawn(create);
         create();
@@ -279,7 +277,7 @@ fn the_agent_takes_only_a_renewal_that_the_cluster_accepts() {
 
     // This certificate is valid, but lacks the admin role.
     renew_as("stranger");
-    ctl(&cluster, "backup schedule create daily --to here --every 24h --keep 14d");
+    cluster.must_run("backup schedule create daily --to here --every 24h --keep 14d");
     await_log("wrote and verified");
     await_log("keeping the previous ones");
     assert!(!agent.log().contains("reloaded"), "{}", agent.log());

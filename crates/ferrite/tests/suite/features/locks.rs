@@ -4,14 +4,15 @@ use std::io::{BufRead, BufReader, Read};
 use std::process::{Child, ChildStdout, Command, Stdio};
 use std::time::Duration;
 
-use client::{Applied, Check, ClientOptions, LeaseOptions, Mutation, TxnClient};
+use base::MonoTime;
+use client::{Applied, Check, ClientOptions, Lease, LeaseOptions, Mutation, TxnClient};
 use futures::future::try_join_all;
 use rustix::process::{Pid, Signal, kill_process};
 use test_cluster::{Cluster, TIMEOUT};
 
-use super::{ctl, try_ctl};
-
 const ANNOUNCE: &str = "echo $FERRITE_LOCK_TOKEN $FERRITE_LOCK_GUARD";
+/// A lease with this TTL survives a stall of the machine of up to 9 s.
+const RENEWED_TTL: Duration = Duration::from_secs(15);
 
 /// A running `ferrite ctl lock`. Its script ends with its input.
 struct Holder {
@@ -69,17 +70,23 @@ async fn a_lock_has_one_holder_at_a_time() {
         ..Default::default()
     };
     let client = TxnClient::connect(&cluster.endpoints(), options).await.unwrap();
+    // This lease ages during the other checks.
+    let renewed = client
+        .lock("renewed", LeaseOptions::new(RENEWED_TTL).wait(TIMEOUT))
+        .await
+        .unwrap();
+    let acquired = MonoTime::now();
     check_scripts(&cluster);
     check_workers(&cluster);
     check_paused_holder(&cluster, &client).await;
-    check_renewal(&client).await;
     check_guarded_counter(&cluster, &client).await;
+    check_renewal(renewed, acquired).await;
 }
 
 fn check_scripts(cluster: &Cluster) {
-    let code = |line: &str| try_ctl(cluster, line).status.code();
+    let code = |line: &str| cluster.run(line).status.code();
     let mut holder = Holder::start(cluster, "report", "1h");
-    assert_eq!(ctl(cluster, "lock report --holder"), "ada\n");
+    assert_eq!(cluster.must_run("lock report --holder"), "ada\n");
     assert_eq!(code("lock report --wait 0 -- sh -c :"), Some(1));
     let guarded = format!("apply if-value report {} add reports 1", holder.guard);
     assert_eq!(code(&guarded), Some(0));
@@ -101,7 +108,7 @@ fn check_workers(cluster: &Cluster) {
     let script = format!("setsid sh -c 'trap \"\" TERM; {ANNOUNCE}; read line'; exit 7");
     let mut holder = Holder::run(cluster, "work", "1h", &script);
     holder.signal(Signal::TERM);
-    assert_eq!(try_ctl(cluster, "lock work --wait 300ms -- sh -c :").status.code(), Some(1));
+    assert_eq!(cluster.run("lock work --wait 300ms -- sh -c :").status.code(), Some(1));
     holder.process.stdin.take();
     assert_eq!(holder.exit_code(), Some(143));
 
@@ -127,17 +134,16 @@ async fn check_paused_holder(cluster: &Cluster, client: &TxnClient) {
     assert!(client.lock("leader", options).await.unwrap().is_held());
 }
 
-/// A stall of the machine can cost a short lease, so this doubles the TTL until a lease outlives its own.
-async fn check_renewal(client: &TxnClient) {
-    for ttl in (0..6).map(|doublings| Duration::from_millis(500 << doublings)) {
-        if let Ok(lease) = client.lock("renewed", LeaseOptions::new(ttl).wait(ttl)).await
-            && tokio::time::timeout(ttl * 3 / 2, lease.lost()).await.is_err()
-            && lease.release().await.unwrap()
-        {
-            return;
-        }
-    }
-    panic!("no lease has outlived its TTL");
+/// The lease outlives its TTL both in the client and in the cluster, where the release must still find its key.
+async fn check_renewal(lease: Lease, acquired: MonoTime) {
+    let expired = acquired + RENEWED_TTL + Duration::from_secs(1);
+    let lost = tokio::time::timeout(expired.since(MonoTime::now()), lease.lost()).await;
+    assert!(
+        lost.is_err(),
+        "the lease has ended after {:?}",
+        MonoTime::now().since(acquired)
+    );
+    assert!(lease.release().await.unwrap());
 }
 
 /// Concurrent guarded batches must not queue on the lease's key, where they would delay its renewals.
@@ -151,7 +157,7 @@ async fn check_guarded_counter(cluster: &Cluster, client: &TxnClient) {
     let batches = (0..BATCHES).map(|_| client.apply(vec![lease.guard()], vec![Mutation::add("total", 1)]));
     try_join_all(batches).await.unwrap();
     client.settled().await;
-    assert_eq!(ctl(cluster, "get --txn total"), format!("{BATCHES}\n"));
-    let records = ctl(cluster, "mvcc busy --json");
+    assert_eq!(cluster.must_run("get --txn total"), format!("{BATCHES}\n"));
+    let records = cluster.must_run("mvcc busy --json");
     assert!(records.matches(r#":"lock""#).count() < BATCHES, "{records}");
 }

@@ -2,8 +2,6 @@
 
 use test_cluster::Cluster;
 
-use super::{ctl, try_ctl};
-
 const PUTS: &str = r#"ferrite_server_request_seconds_count{rpc="raw_put"}"#;
 
 #[test]
@@ -12,13 +10,13 @@ fn a_node_reports_its_health_and_its_requests() {
     let node = &cluster.nodes[0];
     assert!(node.page("/").unwrap().contains("<title>Ferrite</title>"));
     let is_healthy = || {
-        let output = try_ctl(&cluster, "status --json");
+        let output = cluster.run("status --json");
         output.status.success() && String::from_utf8_lossy(&output.stdout).contains("single_store")
     };
     cluster.wait_until("the status is healthy", is_healthy).unwrap();
 
     let before = node.metric(PUTS);
-    ctl(&cluster, "put a 1");
+    cluster.must_run("put a 1");
     let is_counted = || node.metric(PUTS) > before;
     cluster.wait_until("the put is counted", is_counted).unwrap();
 }
@@ -35,4 +33,26 @@ fn only_an_unoptimized_server_names_the_install_command() {
         usize::from(cfg!(debug_assertions)),
         "{log}"
     );
+}
+
+#[test]
+#[cfg(target_os = "linux")]
+fn a_profile_is_rejected_after_the_binary_was_replaced() {
+    // A hard link must be on the binary's file system.
+    let built = std::path::Path::new(test_cluster::ferrite());
+    let dir = tempfile::tempdir_in(built.parent().unwrap()).unwrap();
+    let installed = dir.path().join("ferrite");
+    std::fs::hard_link(built, &installed).unwrap();
+    let launch = test_cluster::Launch::new(&installed);
+    let mut cluster = launch.stopped(&[test_cluster::Part::Both]).unwrap();
+    cluster.start_all();
+    std::fs::remove_file(&installed).unwrap();
+    std::fs::write(&installed, "the next release").unwrap();
+
+    let profile = |kind: &str, format: &str| cluster.nodes[0].page(&format!("/debug/pprof/{kind}?seconds=1&format={format}"));
+    for kind in ["profile", "heap"] {
+        let error = profile(kind, "folded").unwrap_err().to_string();
+        assert!(error.contains("409") && error.contains("restart the node"), "{error}");
+    }
+    assert!(profile("heap", "").unwrap().starts_with("heap_v2/"));
 }

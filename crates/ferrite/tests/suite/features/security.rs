@@ -7,8 +7,6 @@ use std::path::Path;
 use test_cluster::Cluster;
 use tls::authority::{Authority, Files};
 
-use super::ctl;
-
 fn flags(files: &Files) -> [&str; 6] {
     let [ca, cert, key] = [&files.ca, &files.cert, &files.key].map(|path| path.to_str().unwrap());
     ["--ca-path", ca, "--cert-path", cert, "--key-path", key]
@@ -34,10 +32,10 @@ fn a_tenant_reaches_only_its_keyspace_and_denials_are_audited() {
     fs::write(&config, format!("{roles}\n[log]\naudit-file = {audit:?}")).unwrap();
     let args = ["--api-version", "v2", "--config", config.to_str().unwrap()];
     let cluster = Cluster::one(&[&args[..], &flags(&node)].concat());
-    ctl(&cluster, "keyspace create shop");
-    ctl(&cluster, "keyspace create bank");
-    ctl(&cluster, "--keyspace shop grant tenant write");
-    ctl(&cluster, "grants on");
+    cluster.must_run("keyspace create shop");
+    cluster.must_run("keyspace create bank");
+    cluster.must_run("--keyspace shop grant tenant write");
+    cluster.must_run("grants on");
 
     let as_tenant = |line: &str| cluster.ctl_bare(&Vec::from_iter(flags(&tenant).into_iter().chain(line.split(' '))));
     assert!(as_tenant("--keyspace shop put a 1").status.success());
@@ -46,8 +44,8 @@ fn a_tenant_reaches_only_its_keyspace_and_denials_are_audited() {
     }
     let without_tls = cluster.ctl_bare(&["--keyspace", "shop", "put", "a", "2", "--timeout", "1s"]);
     assert_eq!(without_tls.status.code(), Some(2));
-    assert_eq!(ctl(&cluster, "--keyspace shop scan"), "a\t1\n");
-    assert_eq!(ctl(&cluster, "--keyspace bank scan"), "");
+    assert_eq!(cluster.must_run("--keyspace shop scan"), "a\t1\n");
+    assert_eq!(cluster.must_run("--keyspace bank scan"), "");
 
     let is_denial = |line: &str| line.contains("tenant") && line.contains("denied");
     let is_audited = || fs::read_to_string(&audit).unwrap().lines().any(is_denial);
@@ -65,11 +63,11 @@ fn a_master_key_keeps_values_out_of_all_files() {
     for (section, is_readable) in [("", true), (&encryption, false)] {
         fs::write(&config, format!("[server]\ndisk-reserve = '1MiB'\n{section}")).unwrap();
         let mut cluster = Cluster::one(&["--config", config.to_str().unwrap()]);
-        ctl(&cluster, &format!("put card {VALUE}"));
-        ctl(&cluster, "compact");
+        cluster.must_run(&format!("put card {VALUE}"));
+        cluster.must_run("compact");
         cluster.nodes[0].kill();
         assert_eq!(any_file_contains(cluster.nodes[0].data_dir(), VALUE), is_readable);
         cluster.start_all();
-        assert_eq!(ctl(&cluster, "get card").trim(), VALUE);
+        assert_eq!(cluster.must_run("get card").trim(), VALUE);
     }
 }

@@ -1,7 +1,5 @@
 //! The commands of `ferrite ctl` for transactional keys.
 
-use std::io::Write;
-use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use base::{MonoTime, WallTime};
@@ -133,8 +131,7 @@ async fn lose_commit(cluster: &Cluster) -> (String, CommitToken) {
 
 /// Returns the exit code and the standard output.
 fn run(cluster: &Cluster, line: &str) -> (i32, String) {
-    let line = format!("--timeout 30s {line}");
-    let (code, out, err) = crate::own_client::ctl(cluster, &Vec::from_iter(line.split(' ')));
+    let (code, out, err) = cluster.new_ctl().timeout("30s").line(line).texts();
     eprintln!("ctl {line}: {err}");
     (code, out)
 }
@@ -146,11 +143,7 @@ fn object(cluster: &Cluster, line: &str, expected_code: i32) -> Value {
 }
 
 fn run_script(cluster: &Cluster, script: &str) -> (i32, String) {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_ferrite"));
-    command.args(["ctl", "txn", "--retry", "--timeout", "30s", "--pd-addr"]);
-    command.arg(&cluster.endpoints()[0]).stdin(Stdio::piped());
-    let mut child = command.stdout(Stdio::piped()).spawn().unwrap();
-    child.stdin.take().unwrap().write_all(script.as_bytes()).unwrap();
-    let output = child.wait_with_output().unwrap();
-    (output.status.code().unwrap(), String::from_utf8(output.stdout).unwrap())
+    let (code, out, err) = cluster.new_ctl().timeout("30s").line("txn --retry").input(script).texts();
+    eprintln!("ctl txn: {err}");
+    (code, out)
 }

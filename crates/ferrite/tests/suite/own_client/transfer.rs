@@ -1,7 +1,6 @@
 //! `ferrite ctl data import`, `export` and `migrate`.
 
-use std::io::Write;
-use std::process::{Command, Output, Stdio};
+use std::process::Output;
 
 use base::Ts;
 use recovery::breaks::{self, Cause};
@@ -34,24 +33,8 @@ impl Site {
     }
 
     fn run(&self, line: &str, input: &str, code: i32) -> Output {
-        let mut child = Command::new(env!("CARGO_BIN_EXE_ferrite"))
-            .args(["ctl", "--json", "--timeout", "30s", "--pd-addr", &self.address()])
-            .args(line.split_whitespace())
-            .current_dir(&self.dir)
-            .stdin(Stdio::piped())
-            .stdout(Stdio::piped())
-            .stderr(Stdio::piped())
-            .spawn()
-            .unwrap();
-        child.stdin.take().unwrap().write_all(input.as_bytes()).unwrap();
-        let output = child.wait_with_output().unwrap();
-        assert_eq!(
-            output.status.code(),
-            Some(code),
-            "{line}: {}",
-            String::from_utf8_lossy(&output.stderr)
-        );
-        output
+        let ctl = self.cluster.new_ctl().timeout("30s").line("--json").dir(self.dir.path());
+        ctl.args(line.split_whitespace()).input(input).must_exit(code)
     }
 
     fn must(&self, line: &str) -> Vec<Value> {

@@ -8,7 +8,6 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use base::MonoTime;
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use blob_store::Key;
 use build_cache::proto::reapi::Digest;
@@ -79,12 +78,8 @@ pub fn fresh(config: &str) -> (tempfile::TempDir, Server) {
 }
 
 /// Polls until `holds` returns true.
-pub fn wait_until(what: &str, mut holds: impl FnMut() -> bool) {
-    let end = MonoTime::now() + TIMEOUT;
-    while !holds() {
-        assert!(MonoTime::now() < end, "timed out waiting until: {what}");
-        std::thread::park_timeout(Duration::from_millis(20));
-    }
+pub fn wait_until(what: &str, holds: impl FnMut() -> bool) {
+    testkit::Wait::up_to(TIMEOUT).every_ms(20).must_hold(what, holds);
 }
 
 /// The status, the headers with lowercase names, and the body.

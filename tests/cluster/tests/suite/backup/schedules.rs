@@ -8,7 +8,7 @@ use super::s3::{Fault, S3, SECRET};
 use super::*;
 
 /// Each poll starts a process.
-const POLL_PAUSE: Duration = Duration::from_millis(250);
+const WAIT: Wait = Wait::up_to(TIMEOUT).every_ms(250);
 
 fn agent(cluster: &Cluster, dir: &Backups, name: &str, url: &str) -> Agent {
     let config = format!("[[destinations]]\nname = 'far'\nurl = {url:?}");
@@ -27,15 +27,15 @@ fn ctl(cluster: &Cluster, line: &str) -> Value {
 /// Repeats a command until it prints a row that matches, and returns that row.
 #[track_caller]
 fn wait_for_row(cluster: &Cluster, line: &str, matches: impl Fn(&Value) -> bool) -> Value {
-    let deadline = MonoTime::now() + TIMEOUT;
-    loop {
-        let rows = cluster.ctl_json(&words(line));
-        if let Some(row) = rows.iter().find(|row| matches(row)) {
-            return row.clone();
-        }
-        assert!(MonoTime::now() < deadline, "{line}: {rows:?}\n{:?}", cluster.ctl(&["status"]));
-        std::thread::park_timeout(POLL_PAUSE);
-    }
+    let mut rows = Vec::new();
+    let found = WAIT.poll(|| {
+        rows = cluster.ctl_json(&words(line));
+        rows.iter().find(|row| matches(row)).cloned()
+    });
+    let Some(row) = found else {
+        panic!("{line}: {rows:?}\n{:?}", cluster.ctl(&["status"]));
+    };
+    row
 }
 
 #[track_caller]

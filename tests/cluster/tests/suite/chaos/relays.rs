@@ -10,13 +10,13 @@ use proto::ferrite_tenant::DescribeRequest;
 use proto::ferrite_tenant::tenants_client::TenantsClient;
 use proto::pdpb::pd_client::PdClient;
 use proto::pdpb::{RequestHeader, SplitRegionsRequest, StoreHeartbeatRequest};
-use test_cluster::{Cluster, Launch, Part, TIMEOUT};
+use test_cluster::{Cluster, Launch, Part, TIMEOUT, Wait};
 use tls::authority::{Authority, Files};
 use tonic::Code;
 
 use super::network::lan::{self, Lan};
 use super::{namespaces, network, runtime};
-use crate::pd_members::tikv_commands::must_ctl;
+use crate::pd_members::tikv_commands::retry_ctl;
 
 const IN_NAMESPACES: &str = "FERRITE_CHAOS_IN_NAMESPACES";
 const CONFIG: &str = "[security]\npeer-allowed-cn = ['db']\nadmin-allowed-cn = ['ops']\n[pd]\nsplit-txn-keys = ['k/m']\n";
@@ -55,9 +55,9 @@ fn one_broken_link_stops_nothing() -> Result<()> {
 
         world.cut_leader_from(&[&lan::address(CUT).to_string(), APPLICATION])?;
         ensure!(client.timestamp().await? > safe_point && client.pd().is_relayed());
-        ensure!(must_ctl(&world.cluster, "member").contains("leader"));
+        ensure!(retry_ctl(&world.cluster, "member").contains("leader"));
         // The first grant requires a confirmation from every node.
-        must_ctl(&world.cluster, "grant app write --prefix k/");
+        retry_ctl(&world.cluster, "grant app write --prefix k/");
         must_keep_its_rights(&world.connect("app", &world.cluster.endpoints()[CUT]).await?).await?;
 
         world.cut_leader_from(&[])?;
@@ -123,7 +123,7 @@ impl World {
         cluster.nodes[CUT].add_args(&["--entry-addr", &entry()]);
         cluster.start_all();
         cluster.must_be_replicated();
-        must_ctl(&cluster, "scheduler balance off");
+        retry_ctl(&cluster, "scheduler balance off");
         Ok(World { cluster, lan, dir })
     }
 
@@ -144,7 +144,7 @@ impl World {
 
     fn cut_leader_from(&self, others: &[&str]) -> Result<()> {
         if !others.is_empty() {
-            must_ctl(&self.cluster, &format!("member transfer-leader pd-{}", LEADER + 1));
+            retry_ctl(&self.cluster, &format!("member transfer-leader pd-{}", LEADER + 1));
         }
         let leader = lan::address(LEADER).to_string();
         let pairs = others
@@ -165,10 +165,10 @@ impl World {
     }
 
     async fn wait_until(&self, what: &str, is_done: impl AsyncFn() -> Result<bool>) -> Result<()> {
-        let deadline = base::MonoTime::now() + 2 * TIMEOUT;
+        let wait = Wait::up_to(2 * TIMEOUT).every_ms(200);
+        let mut pauses = wait.pauses();
         while !is_done().await? {
-            ensure!(base::MonoTime::now() < deadline, "timed out: {what}");
-            tokio::time::sleep(Duration::from_millis(200)).await;
+            tokio::time::sleep(pauses.next().with_context(|| wait.failure(what))?).await;
         }
         Ok(())
     }

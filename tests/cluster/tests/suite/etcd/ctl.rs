@@ -6,7 +6,7 @@ use std::process::Stdio;
 use super::*;
 
 /// Runs `etcdctl` against all members with `input` on standard input, and returns its output.
-fn ctl(cluster: &Cluster, args: &[&str], input: &str) -> String {
+fn etcdctl(cluster: &Cluster, args: &[&str], input: &str) -> String {
     let mut child = start(cluster, args);
     child
         .stdin
@@ -47,7 +47,7 @@ fn etcdctl_commands_work() {
         return;
     }
     let cluster = members(3);
-    let ctl = |args: &[&str]| self::ctl(&cluster, args, "");
+    let ctl = |args: &[&str]| etcdctl(&cluster, args, "");
     assert_eq!(ctl(&["put", "a", "1"]), "OK\n");
     assert_eq!(ctl(&["put", "--prev-kv", "a", "2"]), "OK\na\n1\n");
     ctl(&["put", "ab", "3"]);
@@ -59,7 +59,7 @@ fn etcdctl_commands_work() {
     );
     assert_eq!(ctl(&["get", "--consistency", "s", "ab"]), "ab\n3\n");
     let txn = "value(\"a\") = \"2\"\n\nput b 4\nget b\n\nget a\n\n";
-    assert_eq!(self::ctl(&cluster, &["txn"], txn), "SUCCESS\n\nOK\n\nb\n4\n");
+    assert_eq!(etcdctl(&cluster, &["txn"], txn), "SUCCESS\n\nOK\n\nb\n4\n");
 
     let mut watch = start(&cluster, &["watch", "--rev", "2", "--prev-kv", "a"]);
     assert_eq!(lines(&mut watch, 8), ["PUT", "a", "1", "PUT", "a", "1", "a", "2"]);
@@ -112,7 +112,7 @@ fn etcdctl_election_survives_member_restarts() {
     let mut second = start(&cluster, &["elect", "owner", "two"]);
     // Wait until it has registered as a candidate. Before that, it exits if a member dies.
     let candidates = || {
-        ctl(&cluster, &["get", "--prefix", "--keys-only", "owner/"], "")
+        etcdctl(&cluster, &["get", "--prefix", "--keys-only", "owner/"], "")
             .split_whitespace()
             .count()
     };

@@ -1,35 +1,16 @@
 //! Tests placement rules, manual operators and their `ctl` output, with one PD process and up to four store processes.
 
-use std::time::Duration;
-
-use base::MonoTime;
 use serde_json::Value;
-use test_cluster::{Cluster, Part, TIMEOUT};
-
-fn must(cluster: &Cluster, line: &[&str]) {
-    let output = cluster.ctl(line);
-    assert!(
-        output.status.success(),
-        "{line:?}: {}",
-        String::from_utf8_lossy(&output.stderr)
-    );
-}
+use test_cluster::{Cluster, Part, TIMEOUT, Wait};
 
 /// Waits until the output of a command satisfies `wanted`.
 fn wait_for(cluster: &Cluster, line: &[&str], wanted: impl Fn(&[Value]) -> bool) {
-    let deadline = MonoTime::now() + 2 * TIMEOUT;
-    loop {
-        let reported = cluster.ctl_json(line);
-        if wanted(&reported) {
-            return;
-        }
-        assert!(
-            MonoTime::now() < deadline,
-            "{line:?} returned {reported:?}\n{}",
-            cluster.logs()
-        );
-        std::thread::park_timeout(Duration::from_millis(50));
-    }
+    let mut reported = Vec::new();
+    let found = Wait::up_to(2 * TIMEOUT).every_ms(50).poll(|| {
+        reported = cluster.ctl_json(line);
+        wanted(&reported).then_some(())
+    });
+    assert!(found.is_some(), "{line:?} returned {reported:?}\n{}", cluster.logs());
 }
 
 fn numbers(value: &Value) -> Vec<u64> {
@@ -59,7 +40,7 @@ fn placement_rules_determine_replica_and_leader_locations() {
     for (node, zone) in [(1, "zone=z1"), (2, "zone=z1"), (3, "zone=z2"), (4, "zone=z3")] {
         cluster.restart_with(node, &["--labels", zone]);
     }
-    must(&cluster, &["scheduler", "location-labels", "zone"]);
+    cluster.must_ctl(&["scheduler", "location-labels", "zone"]);
     let (z1, z2, z3) = (zone(&cluster, "z1"), zone(&cluster, "z2"), zone(&cluster, "z3"));
     assert_eq!((z1.len(), z2.len(), z3.len()), (2, 1, 1));
     let one_in_each = |region: &Value| {
@@ -71,48 +52,39 @@ fn placement_rules_determine_replica_and_leader_locations() {
     });
 
     // Put the leader in one zone, the followers in another, and a learner in the third.
-    must(
-        &cluster,
-        &[
-            "rule",
-            "set",
-            "app/leader",
-            "--role",
-            "leader",
-            "--count",
-            "1",
-            "--constraint",
-            "zone=z2",
-        ],
-    );
-    must(
-        &cluster,
-        &[
-            "rule",
-            "set",
-            "app/follower",
-            "--role",
-            "follower",
-            "--count",
-            "2",
-            "--constraint",
-            "zone=z1",
-        ],
-    );
-    must(
-        &cluster,
-        &[
-            "rule",
-            "set",
-            "app/copy",
-            "--role",
-            "learner",
-            "--count",
-            "1",
-            "--constraint",
-            "zone=z3",
-        ],
-    );
+    cluster.must_ctl(&[
+        "rule",
+        "set",
+        "app/leader",
+        "--role",
+        "leader",
+        "--count",
+        "1",
+        "--constraint",
+        "zone=z2",
+    ]);
+    cluster.must_ctl(&[
+        "rule",
+        "set",
+        "app/follower",
+        "--role",
+        "follower",
+        "--count",
+        "2",
+        "--constraint",
+        "zone=z1",
+    ]);
+    cluster.must_ctl(&[
+        "rule",
+        "set",
+        "app/copy",
+        "--role",
+        "learner",
+        "--count",
+        "1",
+        "--constraint",
+        "zone=z3",
+    ]);
     let as_ruled = |region: &Value| {
         let voters = [z1.clone(), z2.clone()].concat();
         let held = numbers(&region["voters"]).len() == 3 && numbers(&region["voters"]).iter().all(|store| voters.contains(store));
@@ -122,13 +94,13 @@ fn placement_rules_determine_replica_and_leader_locations() {
     wait_for(&cluster, &["region"], |regions| {
         !regions.is_empty() && regions.iter().all(as_ruled)
     });
-    must(&cluster, &["put", "a", "1"]);
-    must(&cluster, &["rule", "check"]);
+    cluster.must_ctl(&["put", "a", "1"]);
+    cluster.must_ctl(&["rule", "check"]);
     assert_eq!(cluster.ctl_json(&["rule", "list"]).len(), 4, "and the default");
 
     // Without the rules, each zone has one replica again. Manual operators are executed, but only if the rules allow them.
     for rule in ["app/follower", "app/copy"] {
-        must(&cluster, &["rule", "remove", rule]);
+        cluster.must_ctl(&["rule", "remove", rule]);
     }
     assert!(!cluster.ctl(&["rule", "remove", "app/copy"]).status.success(), "it is gone");
     assert!(
@@ -137,7 +109,7 @@ fn placement_rules_determine_replica_and_leader_locations() {
             .status
             .success()
     );
-    must(&cluster, &["rule", "remove", "app/leader"]);
+    cluster.must_ctl(&["rule", "remove", "app/leader"]);
     // The move is not finished until the surplus replica is removed.
     let is_at_rest = |region: &Value| one_in_each(region) && numbers(&region["learners"]).is_empty();
     wait_for(&cluster, &["region"], |regions| {
@@ -145,10 +117,10 @@ fn placement_rules_determine_replica_and_leader_locations() {
     });
     let fewer = ["rule", "set", "app/one", "--count", "1", "--yes"];
     assert!(!cluster.ctl(&fewer[..5]).status.success(), "copies would be deleted");
-    must(&cluster, &["scheduler", "remove", "balance-leader"]);
+    cluster.must_ctl(&["scheduler", "remove", "balance-leader"]);
     let region = cluster.ctl_json(&["region"])[0].clone();
     let (id, other) = (region["id"].to_string(), z3[0]);
-    must(&cluster, &["operator", "add", "transfer-leader", &id, &other.to_string()]);
+    cluster.must_ctl(&["operator", "add", "transfer-leader", &id, &other.to_string()]);
     wait_for(&cluster, &["region", &id], |regions| {
         regions.iter().any(|region| region["leader"].as_u64() == Some(other))
     });
@@ -170,8 +142,8 @@ fn placement_rules_determine_replica_and_leader_locations() {
     );
     assert_eq!(cluster.ctl(&["hot"]).status.code(), Some(0));
     assert!(!cluster.ctl_json(&["member"]).iter().any(|member| member["role"] == "learner"));
-    must(&cluster, &["put", "a", "2"]);
-    must(&cluster, &fewer);
+    cluster.must_ctl(&["put", "a", "2"]);
+    cluster.must_ctl(&fewer);
     wait_for(&cluster, &["region"], |regions| {
         regions.iter().all(|region| numbers(&region["voters"]).len() == 1)
     });
@@ -190,11 +162,11 @@ fn grant_leader_and_evict_leader_move_leadership() {
     for id in [ids[0], ids[1], ids[0]] {
         for (scheduler, leads) in [("grant-leader", true), ("evict-leader", false)] {
             let store = id.to_string();
-            must(&cluster, &["scheduler", "add", scheduler, &store]);
+            cluster.must_ctl(&["scheduler", "add", scheduler, &store]);
             wait_for(&cluster, &["region"], |regions| {
                 !regions.is_empty() && regions.iter().all(|region| (region["leader"].as_u64() == Some(id)) == leads)
             });
-            must(&cluster, &["scheduler", "remove", scheduler, &store]);
+            cluster.must_ctl(&["scheduler", "remove", scheduler, &store]);
         }
     }
     let limit = |store: &str, copies: &str| cluster.ctl(&["store", "limit", store, copies]).status.success();

@@ -10,12 +10,12 @@ use raftstore::log::ledger::Ledger;
 use test_cluster::{Cluster, Node, Part};
 use tokio::runtime::Runtime;
 
-use crate::pd_members::tikv_commands::{eventually, must_ctl};
+use crate::pd_members::tikv_commands::{eventually, retry_ctl};
 
 fn with_data(parts: &[Part]) -> Cluster {
     let cluster = Cluster::start(parts, &[]);
     cluster.must_be_replicated();
-    must_ctl(&cluster, "put k kept");
+    retry_ctl(&cluster, "put k kept");
     cluster
 }
 
@@ -62,11 +62,11 @@ async fn read_ledger(cluster_id: u64, node: &Node) -> Ledger {
 
 fn must_be_whole(cluster: &Cluster) {
     eventually(cluster, "three members vote", || {
-        let members = must_ctl(cluster, "member --json");
+        let members = retry_ctl(cluster, "member --json");
         (members.lines().count() == 3 && !members.contains("learner")).then_some(())
     });
-    must_ctl(cluster, "rule check --strict");
-    assert_eq!(must_ctl(cluster, "get k"), "kept\n");
+    retry_ctl(cluster, "rule check --strict");
+    assert_eq!(retry_ctl(cluster, "get k"), "kept\n");
 }
 
 #[test]
@@ -77,7 +77,7 @@ fn a_single_node_without_pd_data_creates_no_cluster() {
     must_stop_with(&mut cluster.nodes[0], "ferrite ctl offline found-pd");
     offline(&cluster, "found-pd", 0);
     restart(&mut cluster.nodes[0]);
-    assert_eq!(must_ctl(&cluster, "get k"), "kept\n");
+    assert_eq!(retry_ctl(&cluster, "get k"), "kept\n");
 }
 
 #[test]
@@ -93,20 +93,20 @@ fn initial_members_without_pd_data_create_no_cluster() {
     offline(&cluster, "found-pd", 0);
     restart(&mut cluster.nodes[0]);
     cluster.nodes.iter_mut().for_each(Node::must_be_ready);
-    assert_eq!(must_ctl(&cluster, "get k"), "kept\n");
+    assert_eq!(retry_ctl(&cluster, "get k"), "kept\n");
 }
 
 #[test]
 fn a_rolled_back_pd_member_stops_with_advice_and_then_rejoins() {
     let mut cluster = with_data(&[Part::Both, Part::Pd, Part::Pd]);
-    must_ctl(&cluster, "member transfer-leader pd-1");
+    retry_ctl(&cluster, "member transfer-leader pd-1");
     let dir = cluster.nodes[2].data_dir().join("pd");
     cluster.nodes[2].kill();
     take_snapshot(&dir);
     restart(&mut cluster.nodes[2]);
     // A change can now commit only with the third member's acknowledgement.
     cluster.nodes[1].kill();
-    must_ctl(&cluster, "store limit all 7");
+    retry_ctl(&cluster, "store limit all 7");
     restart(&mut cluster.nodes[1]);
     cluster.nodes[2].kill();
     roll_back(&dir);
@@ -125,20 +125,20 @@ fn a_rolled_back_pd_member_stops_with_advice_and_then_rejoins() {
         std::fs::remove_dir_all(&dir).unwrap();
         restart(&mut cluster.nodes[2]);
     }
-    must_ctl(&cluster, "member transfer-leader pd-3");
+    retry_ctl(&cluster, "member transfer-leader pd-3");
 }
 
 #[test]
 fn a_rolled_back_store_does_not_vote_and_is_rebuilt() {
     let mut cluster = with_data(&[Part::Pd, Part::Store, Part::Store, Part::Store]);
-    must_ctl(&cluster, "region --compare");
+    retry_ctl(&cluster, "region --compare");
     let dir = cluster.nodes[2].data_dir().join("store");
     // The copy is of a running store.
     cluster.nodes[2].pause();
     take_snapshot(&dir);
     cluster.nodes[2].resume();
     cluster.nodes[3].stop();
-    must_ctl(&cluster, "put k newer");
+    retry_ctl(&cluster, "put k newer");
     cluster.nodes[1].kill();
     cluster.nodes[2].stop();
     roll_back(&dir);
@@ -151,7 +151,7 @@ fn a_rolled_back_store_does_not_vote_and_is_rebuilt() {
     eventually(&cluster, "the old replica is removed", || are_equal().then_some(()));
     cluster.must_be_replicated();
     eventually(&cluster, "the new replica is complete", || are_equal().then_some(()));
-    assert_eq!(must_ctl(&cluster, "get k"), "newer\n");
+    assert_eq!(retry_ctl(&cluster, "get k"), "newer\n");
 }
 
 /// The store is killed in the run from which the copy was taken, so only its regular marks show the rollback.
@@ -200,7 +200,7 @@ fn the_only_replica_stays_behind_until_its_loss_is_accepted() {
     cluster.nodes[1].kill();
     take_snapshot(&dir);
     restart(&mut cluster.nodes[1]);
-    must_ctl(&cluster, "put k lost");
+    retry_ctl(&cluster, "put k lost");
     cluster.nodes[1].kill();
     roll_back(&dir);
     for _ in 0..2 {
@@ -216,7 +216,7 @@ fn the_only_replica_stays_behind_until_its_loss_is_accepted() {
     eventually(&cluster, "the region is recovered", || is_recovered().then_some(()));
     cluster.nodes[1].kill();
     restart(&mut cluster.nodes[1]);
-    assert_eq!(must_ctl(&cluster, "get k"), "kept\n");
+    assert_eq!(retry_ctl(&cluster, "get k"), "kept\n");
 
     let join = cluster.endpoints().join(",");
     let store = &mut cluster.nodes[1];
@@ -242,7 +242,7 @@ fn a_store_stops_with_advice_if_all_of_pd_was_rolled_back() {
     cluster.nodes[0].kill();
     offline(&cluster, "unsafe-recover-pd", 0);
     cluster.start_all();
-    assert_eq!(must_ctl(&cluster, "get k"), "kept\n");
+    assert_eq!(retry_ctl(&cluster, "get k"), "kept\n");
 }
 
 #[test]
@@ -256,14 +256,14 @@ fn a_store_skips_join_addresses_of_other_clusters() {
     let flags = format!("server --join {join} --addr 127.0.0.1:0 --status-addr {}", store.status);
     store.set_command(test_cluster::ferrite(), &flags);
     restart(store);
-    assert_eq!(must_ctl(&cluster, "get k"), "kept\n");
+    assert_eq!(retry_ctl(&cluster, "get k"), "kept\n");
 }
 
 /// Follows docs/operate/recover.md, after one replacement was started too early.
 #[test]
 fn two_of_three_machines_are_replaced() {
     let mut cluster = with_data(&[Part::Both; 3]);
-    must_ctl(&cluster, "region --compare");
+    retry_ctl(&cluster, "region --compare");
     let lost = format!("{},{}", cluster.nodes[1].store_id(), cluster.nodes[2].store_id());
     let pre_votes = |cluster: &Cluster| cluster.nodes[0].log().matches("no PD leader is reachable").count();
     let pre_votes_before = pre_votes(&cluster);
@@ -285,8 +285,8 @@ fn two_of_three_machines_are_replaced() {
 
     offline(&cluster, "unsafe-recover-pd", 0);
     restart(&mut cluster.nodes[0]);
-    must_ctl(&cluster, &format!("unsafe-recover --lost-stores {lost} --yes"));
-    assert_eq!(must_ctl(&cluster, "get k"), "kept\n");
+    retry_ctl(&cluster, &format!("unsafe-recover --lost-stores {lost} --yes"));
+    assert_eq!(retry_ctl(&cluster, "get k"), "kept\n");
     cluster.nodes[1..].iter_mut().for_each(restart);
     must_be_whole(&cluster);
 }

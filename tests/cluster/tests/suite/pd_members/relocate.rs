@@ -6,7 +6,7 @@ use proto::pdpb::pd_client::PdClient;
 use proto::pdpb::{GetMembersRequest, GetStoreRequest, PutStoreRequest, RequestHeader};
 use test_cluster::{Cluster, Host, Node, Part};
 
-use crate::pd_members::tikv_commands::{eventually, must_ctl};
+use crate::pd_members::tikv_commands::{eventually, retry_ctl};
 
 /// A stopped cluster on new ports, with a copy of the data of the stopped `original`.
 fn copy_of(original: &Cluster, parts: &[Part]) -> Cluster {
@@ -27,13 +27,13 @@ fn copy_of(original: &Cluster, parts: &[Part]) -> Cluster {
 fn stopped_with_data(parts: &[Part]) -> Cluster {
     let mut cluster = Cluster::start(parts, &[]);
     cluster.must_be_replicated();
-    must_ctl(&cluster, "put k before");
+    retry_ctl(&cluster, "put k before");
     cluster.nodes.iter_mut().for_each(Node::kill);
     cluster
 }
 
 fn store_addresses(cluster: &Cluster) -> Vec<String> {
-    let rows = must_ctl(cluster, "store --json");
+    let rows = retry_ctl(cluster, "store --json");
     rows.lines()
         .map(|row| {
             serde_json::from_str::<serde_json::Value>(row).unwrap()["address"]
@@ -54,11 +54,11 @@ fn check_copy_is_independent(parts: &[Part]) -> Cluster {
     started.iter_mut().for_each(Node::start);
     started.iter_mut().for_each(Node::must_be_ready);
     assert!(store_addresses(&copy).iter().all(|address| !addresses.contains(address)));
-    assert_eq!(must_ctl(&copy, "get k"), "before\n");
-    must_ctl(&copy, "put k copy");
-    assert_eq!(must_ctl(&original, "get k"), "before\n");
-    must_ctl(&original, "put k original");
-    assert_eq!(must_ctl(&copy, "get k"), "copy\n");
+    assert_eq!(retry_ctl(&copy, "get k"), "before\n");
+    retry_ctl(&copy, "put k copy");
+    assert_eq!(retry_ctl(&original, "get k"), "before\n");
+    retry_ctl(&original, "put k original");
+    assert_eq!(retry_ctl(&copy, "get k"), "copy\n");
     assert_eq!(store_addresses(&original), addresses);
     copy
 }
@@ -104,14 +104,14 @@ fn a_copy_with_one_pd_member_runs_beside_its_original() {
 fn a_copy_with_three_pd_members_runs_beside_its_original() {
     let mut copy = check_copy_is_independent(&[Part::Both, Part::Both, Part::Pd, Part::Store]);
     eventually(&copy, "all members vote", || {
-        let members = must_ctl(&copy, "member --json");
+        let members = retry_ctl(&copy, "member --json");
         (members.lines().count() == 3 && members.contains("leader") && !members.contains("learner")).then_some(())
     });
     copy.nodes[..3].iter_mut().for_each(Node::kill);
     copy.start_all();
-    must_ctl(&copy, "scheduler location-labels zone");
+    retry_ctl(&copy, "scheduler location-labels zone");
     copy.nodes[0].kill();
-    assert_eq!(must_ctl(&copy, "get k"), "copy\n");
+    assert_eq!(retry_ctl(&copy, "get k"), "copy\n");
 }
 
 #[test]
@@ -137,7 +137,7 @@ fn a_copied_node_replaces_its_original_only_once_that_has_stopped() {
         std::fs::rename(original.nodes[index].data_dir(), node.data_dir()).unwrap();
         node.start();
         node.must_be_ready();
-        assert_eq!(must_ctl(&original, "get k"), "before\n");
+        assert_eq!(retry_ctl(&original, "get k"), "before\n");
     }
 }
 
@@ -146,7 +146,7 @@ fn a_copied_node_replaces_its_original_only_once_that_has_stopped() {
 fn a_running_store_stops_once_its_copy_has_replaced_it() {
     let parts = [Part::Pd, Part::Store];
     let mut original = Cluster::start(&parts, &[]);
-    must_ctl(&original, "put k before");
+    retry_ctl(&original, "put k before");
     original.nodes.iter().for_each(Node::pause);
     let mut copy = copy_of(&original, &parts);
     original.nodes[0].resume();
@@ -161,7 +161,7 @@ fn a_running_store_stops_once_its_copy_has_replaced_it() {
     assert_eq!(replaced.must_exit().code(), Some(2));
     let log = replaced.log();
     assert!(log.contains("a copy of this store has started"), "{log}");
-    assert_eq!(must_ctl(&original, "get k"), "before\n");
+    assert_eq!(retry_ctl(&original, "get k"), "before\n");
 }
 
 /// The leader sends the wrong address only to that address, so the member's own state still has the right one.
@@ -179,7 +179,7 @@ fn a_member_corrects_its_address_after_one_start_at_a_wrong_one() {
         node.set_command(test_cluster::ferrite(), &format!("server --role pd {flags}"));
         node.start();
         eventually(&cluster, "PD has the advertised address", || {
-            must_ctl(&cluster, "member --json")
+            retry_ctl(&cluster, "member --json")
                 .contains(&advertised.to_string())
                 .then_some(())
         });
@@ -210,5 +210,5 @@ async fn a_store_corrects_its_address_after_a_late_registration_of_an_earlier_ru
     eventually(&cluster, "the store has its address", || {
         (store_addresses(&cluster) == addresses).then_some(())
     });
-    must_ctl(&cluster, "put k after");
+    retry_ctl(&cluster, "put k after");
 }

@@ -3,26 +3,18 @@
 use std::collections::BTreeMap;
 use std::io::{Read, Write};
 use std::net::TcpStream;
-use std::time::Duration;
 
-use base::MonoTime;
 use serde_json::{Value, json};
-use test_cluster::{Cluster, Host, Node, Part, TIMEOUT};
+use test_cluster::{Cluster, Host, Node, Part, TIMEOUT, Wait};
 
 /// Repeats `attempt` until it returns a value.
-pub fn eventually<T>(cluster: &Cluster, what: &str, mut attempt: impl FnMut() -> Option<T>) -> T {
-    let deadline = MonoTime::now() + 2 * TIMEOUT;
-    loop {
-        if let Some(value) = attempt() {
-            return value;
-        }
-        assert!(MonoTime::now() < deadline, "timed out: {what}\n{}", cluster.logs());
-        std::thread::park_timeout(Duration::from_millis(100));
-    }
+pub fn eventually<T>(cluster: &Cluster, what: &str, attempt: impl FnMut() -> Option<T>) -> T {
+    let found = Wait::up_to(2 * TIMEOUT).every_ms(100).poll(attempt);
+    found.unwrap_or_else(|| panic!("timed out: {what}\n{}", cluster.logs()))
 }
 
 /// Repeats a `ferrite ctl` command until it succeeds, and returns its output.
-pub fn must_ctl(cluster: &Cluster, line: &str) -> String {
+pub fn retry_ctl(cluster: &Cluster, line: &str) -> String {
     let args: Vec<&str> = line.split(' ').collect();
     let output = eventually(cluster, line, || {
         Some(cluster.ctl(&args)).filter(|output| output.status.success())
@@ -96,7 +88,7 @@ fn tikv_command_lines_start_a_cluster_that_pd_ctl_requests_manage() {
     wait_for(cluster, "stores", "/stores/0/status/capacity", json!("200MiB"));
 
     for key in ["a", "b", "c", "d"] {
-        must_ctl(cluster, &format!("put {key} value"));
+        retry_ctl(cluster, &format!("put {key} value"));
     }
     let region = |key: &str| {
         Some(
@@ -145,7 +137,7 @@ fn tikv_command_lines_start_a_cluster_that_pd_ctl_requests_manage() {
         http(cluster, "DELETE", "members/name/pd2", &Value::Null);
         (http(cluster, "GET", "members", &Value::Null)?["members"].as_array()?.len() == 2).then_some(())
     });
-    assert_eq!(must_ctl(cluster, "get a"), "value\n");
+    assert_eq!(retry_ctl(cluster, "get a"), "value\n");
 }
 
 /// tidb-operator replaces `--initial-cluster` with the URLs in the file `join`.
@@ -153,7 +145,7 @@ fn tikv_command_lines_start_a_cluster_that_pd_ctl_requests_manage() {
 fn all_members_restart_together_from_their_join_files() {
     let dir = tempfile::tempdir().unwrap();
     let cluster = &mut start(dir.path());
-    must_ctl(cluster, "put a value");
+    retry_ctl(cluster, "put a value");
     let members = |cluster: &Cluster| http(cluster, "GET", "members", &Value::Null).map(|page| page["members"].clone());
     let before = eventually(cluster, "members", || members(cluster));
     let pd_server = dir.path().join("pd-server").display().to_string();
@@ -168,6 +160,6 @@ fn all_members_restart_together_from_their_join_files() {
     }
     cluster.nodes[..3].iter_mut().for_each(Node::start);
     cluster.nodes[..3].iter_mut().for_each(Node::must_be_ready);
-    assert_eq!(must_ctl(cluster, "get a"), "value\n");
+    assert_eq!(retry_ctl(cluster, "get a"), "value\n");
     assert_eq!(eventually(cluster, "members", || members(cluster)), before);
 }

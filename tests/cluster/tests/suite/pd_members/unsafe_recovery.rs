@@ -10,7 +10,7 @@ use client::{KeyRange, RawClient};
 use engine::{Batch, Cf, Engine, EngineConfig, LsmEngine, keys};
 use recovery::{Connections, Selection, breaks};
 use serde_json::{Value, json};
-use test_cluster::{Cluster, Part, TIMEOUT, rows};
+use test_cluster::{Cluster, Part, TIMEOUT, Wait, rows};
 
 use crate::pd_members::connect;
 use crate::pd_members::tikv_commands::{eventually, http};
@@ -41,15 +41,7 @@ fn text(bytes: &[u8]) -> &str {
 
 /// Runs `ferrite ctl` and asserts its exit code.
 fn must_exit(cluster: &Cluster, code: i32, args: &[&str]) -> Output {
-    let output = cluster.ctl(args);
-    let reported = text(&output.stderr);
-    assert_eq!(
-        output.status.code(),
-        Some(code),
-        "{args:?}: {}{reported}",
-        text(&output.stdout)
-    );
-    output
+    cluster.new_ctl().args(args).must_exit(code)
 }
 
 fn must(cluster: &Cluster, args: &[&str]) -> Output {
@@ -58,15 +50,13 @@ fn must(cluster: &Cluster, args: &[&str]) -> Output {
 
 /// Retries a command until it succeeds.
 fn must_in_time(cluster: &Cluster, args: &[&str]) {
-    let deadline = MonoTime::now() + TIMEOUT;
-    loop {
+    let mut errors = Vec::new();
+    let found = Wait::up_to(TIMEOUT).every_ms(200).poll(|| {
         let output = cluster.ctl(args);
-        if output.status.success() {
-            return;
-        }
-        assert!(MonoTime::now() < deadline, "{args:?}: {}", text(&output.stderr));
-        std::thread::park_timeout(std::time::Duration::from_millis(200));
-    }
+        errors = output.stderr;
+        output.status.success().then_some(())
+    });
+    assert!(found.is_some(), "{args:?}: {}", text(&errors));
 }
 
 /// Waits until every region has a voter on each of these stores and nowhere else.

@@ -12,13 +12,14 @@ use client::{ClientOptions, RawClient};
 use rustix::process::{Signal, kill_process};
 use serde_json::Value;
 use tempfile::TempDir;
-use test_cluster::{Cluster, Host, Part, get};
+use test_cluster::{Cluster, Host, Part, Wait, get};
 
 use crate::process::{assert_rejected, run, run_in, stderr};
 
 /// Eight bytes at the start of a key stay together in its memcomparable encoding.
 const MARKER: &str = "mArK3r7q";
 const TIMEOUT: Duration = Duration::from_secs(120);
+const WAIT: Wait = Wait::up_to(TIMEOUT).every_ms(100);
 const SMALL: &str =
     "[engine]\ncompression = 'none'\nmemtable-size = '1MiB'\nblob-threshold = '1KiB'\n[raft-log]\nfile-size = '1MiB'\n";
 
@@ -54,25 +55,10 @@ impl Keys {
     }
 }
 
-/// Runs a command that must succeed, and returns its output.
-fn ctl(cluster: &Cluster, line: &str) -> String {
-    let output = cluster.ctl(&["--timeout=60s"].into_iter().chain(line.split(' ')).collect::<Vec<_>>());
-    assert!(output.status.success(), "{line}: {}", stderr(&output));
-    String::from_utf8(output.stdout).unwrap()
-}
-
-fn wait_until(what: &str, mut is_done: impl FnMut() -> bool) {
-    let deadline = MonoTime::now() + TIMEOUT;
-    while !is_done() {
-        assert!(MonoTime::now() < deadline, "gave up waiting until {what}");
-        std::thread::park_timeout(Duration::from_millis(100));
-    }
-}
-
 /// Waits until the store and the PD member of a single node have one key each, which `is_expected`.
 fn wait_for_keys(cluster: &Cluster, is_expected: impl Fn(&Value) -> bool) -> Vec<Value> {
     let mut rows = Vec::new();
-    wait_until("the old keys are retired", || {
+    WAIT.must_hold("the old keys are retired", || {
         rows = cluster.ctl_json(&["encryption"]);
         rows.len() == 2 && rows.iter().all(&is_expected)
     });
@@ -115,19 +101,19 @@ fn an_existing_node_is_encrypted_changes_its_keys_and_is_decrypted() {
         format!("region --split-at {MARKER}"),
         "compact".into(),
     ] {
-        ctl(&cluster, &line);
+        cluster.must_run(&line);
     }
     assert!(stderr(&cluster.ctl(&["encryption", "rotate"])).contains("encryption is off"));
 
     keys.configure(&keys.master("a"));
     restart(&mut cluster);
     let is_old_plain_text = |row: &Value| row["data_key"] == "plaintext" && row["state"] == "old" && row["bytes"] != 0;
-    wait_until("plain text is reported", || {
+    WAIT.must_hold("plain text is reported", || {
         cluster.ctl_json(&["encryption"]).iter().any(is_old_plain_text)
     });
     let bytes = |cluster: &Cluster, key| cluster.nodes[0].metric(&format!("ferrite_encryption_bytes{{key=\"{key}\"}}"));
-    wait_until("the metric shows plain text", || bytes(&cluster, "plaintext") > 0.0);
-    ctl(&cluster, "compact");
+    WAIT.must_hold("the metric shows plain text", || bytes(&cluster, "plaintext") > 0.0);
+    cluster.must_run("compact");
     let first = wait_for_keys(&cluster, |row| row["data_key"] != "plaintext" && row["bytes"] != 0);
     assert_eq!(marked(&dir), [""; 0]);
 
@@ -136,19 +122,19 @@ fn an_existing_node_is_encrypted_changes_its_keys_and_is_decrypted() {
     keys.configure(&format!("master-key = {{ type = 'command', command = ['echo', '{key_b}'] }}"));
     kill_process(cluster.nodes[0].pid(), Signal::HUP).unwrap();
     let page = |path| get(cluster.nodes[0].status, path, &[]).unwrap().1;
-    wait_until("the configuration is reloaded", || page("/config").contains("echo"));
-    ctl(&cluster, "encryption rotate");
-    ctl(&cluster, "compact");
+    WAIT.must_hold("the configuration is reloaded", || page("/config").contains("echo"));
+    cluster.must_run("encryption rotate");
+    cluster.must_run("compact");
     let second = wait_for_keys(&cluster, |row| row["master_key"] != first[0]["master_key"]);
     let (master, data) = (
         second[0]["master_key"].as_str().unwrap(),
         second[0]["data_key"].as_str().unwrap(),
     );
-    wait_until("the dashboard shows the keys", || {
+    WAIT.must_hold("the dashboard shows the keys", || {
         let overview = page("/dashboard/api/overview");
         overview.contains(master) && overview.contains(data)
     });
-    wait_until("the metric shows only the current key", || {
+    WAIT.must_hold("the metric shows only the current key", || {
         ["current", "old", "plaintext"].map(|key| bytes(&cluster, key) > 0.0) == [true, false, false]
     });
     for path in ["/config", "/debug/support/config", "/debug/support/log", "/status"] {
@@ -163,11 +149,11 @@ fn an_existing_node_is_encrypted_changes_its_keys_and_is_decrypted() {
 
     keys.configure(&(keys.master("b") + "data-encryption-method = 'plaintext'"));
     restart(&mut cluster);
-    ctl(&cluster, "compact");
+    cluster.must_run("compact");
     wait_for_keys(&cluster, |row| row["master_key"].is_null());
     keys.configure("");
     restart(&mut cluster);
-    assert_eq!(ctl(&cluster, &format!("get {MARKER}1")).trim(), MARKER);
+    assert_eq!(cluster.must_run(&format!("get {MARKER}1")).trim(), MARKER);
     assert!(
         fs::read_to_string(dir.join("store/engine/FORMAT"))
             .unwrap()
@@ -180,7 +166,7 @@ fn a_wrong_key_changes_nothing_and_the_right_one_opens_a_moved_directory() {
     let keys = Keys::new();
     keys.configure(&keys.master("a"));
     let mut cluster = keys.start(&[Part::Both]);
-    ctl(&cluster, "put key value");
+    cluster.must_run("put key value");
     cluster.nodes[0].kill();
     let dir = PathBuf::from(keys.path("moved"));
     fs::rename(cluster.nodes[0].data_dir(), &dir).unwrap();
@@ -217,7 +203,7 @@ fn a_wrong_key_changes_nothing_and_the_right_one_opens_a_moved_directory() {
     cluster.start_all();
     keys.configure(&keys.master("b"));
     restart(&mut cluster);
-    assert_eq!(ctl(&cluster, "get key").trim(), "value");
+    assert_eq!(cluster.must_run("get key").trim(), "value");
 }
 
 #[test]
@@ -229,9 +215,9 @@ fn a_failing_key_command_does_not_hold_back_other_settings() {
     let node = &cluster.nodes[0];
     kill_process(node.pid(), Signal::HUP).unwrap();
     let config = || get(node.status, "/config", &[]).unwrap().1;
-    wait_until("the configuration is reloaded", || config().contains("1234ms"));
+    WAIT.must_hold("the configuration is reloaded", || config().contains("1234ms"));
     assert!(config().contains(&keys.path("a")));
-    wait_until("the failure is logged", || {
+    WAIT.must_hold("the failure is logged", || {
         node.log().contains("failed to reload the master key")
     });
 }
@@ -247,9 +233,9 @@ fn a_change_of_the_master_key_that_cannot_be_written_is_repeated() {
     std::os::unix::fs::symlink("/dev/full", &obstacle).unwrap();
     keys.configure(&keys.master("b"));
     kill_process(node.pid(), Signal::HUP).unwrap();
-    wait_until("the change has failed", || node.log().contains("No space left"));
+    WAIT.must_hold("the change has failed", || node.log().contains("No space left"));
     fs::remove_file(obstacle).unwrap();
-    wait_until("the master key has changed", || {
+    WAIT.must_hold("the master key has changed", || {
         let rows = cluster.ctl_json(&["encryption"]);
         rows.iter().all(|row| row["master_key"] != first[0]["master_key"])
     });
@@ -278,15 +264,15 @@ fn a_rotation_does_not_undo_a_concurrent_change_of_the_master_key() {
         fs::write(&gate, "").unwrap();
         std::thread::scope(|scope| {
             // The store and the PD member each get a request, so one waits for the other.
-            scope.spawn(|| ctl(&cluster, "encryption rotate"));
-            wait_until("the command runs", || Path::new(&reached).exists());
+            scope.spawn(|| cluster.must_run("encryption rotate"));
+            WAIT.must_hold("the command runs", || Path::new(&reached).exists());
             configure(name, &threshold);
             kill_process(node.pid(), Signal::HUP).unwrap();
             // This only makes the race more likely.
             std::thread::park_timeout(Duration::from_millis(100));
             fs::remove_file(&gate).unwrap();
         });
-        wait_until("the configuration is reloaded", || {
+        WAIT.must_hold("the configuration is reloaded", || {
             get(node.status, "/config", &[]).unwrap().1.contains(&threshold)
         });
         fs::remove_file(&reached).unwrap();
@@ -309,7 +295,7 @@ fn a_node_that_waits_for_its_key_can_be_stopped() {
     ));
     let mut cluster = Cluster::stopped(Host::on_loopback(1), &[Part::Both], &["--config", &keys.path("config")]);
     cluster.nodes[0].start();
-    wait_until("the command runs", || Path::new(&started).exists());
+    WAIT.must_hold("the command runs", || Path::new(&started).exists());
     cluster.nodes[0].stop();
 }
 
@@ -323,28 +309,28 @@ fn a_node_waits_for_its_key_service_and_reports_a_lost_key() {
     let mut cluster = Cluster::stopped(Host::on_loopback(1), &[Part::Both], &["--config", &keys.path("config")]);
     let node = &mut cluster.nodes[0];
     node.start();
-    wait_until("the reason is logged", || node.log().contains("waiting for the key service"));
+    WAIT.must_hold("the reason is logged", || node.log().contains("waiting for the key service"));
     assert_eq!(get(node.status, "/live", &[]).unwrap().1, "live\n");
     let (_, reason) = get(node.status, "/ready", &[]).unwrap();
     assert!(reason.contains("waiting for its master key"), "{reason}");
     assert!(std::net::TcpStream::connect(node.pd_addr).is_err(), "clients would hang");
     fs::rename(keys.path("a"), &service).unwrap();
     node.must_be_ready();
-    ctl(&cluster, "put key value");
+    cluster.must_run("put key value");
 
     let node = &cluster.nodes[0];
     fs::remove_file(&service).unwrap();
     kill_process(node.pid(), Signal::HUP).unwrap();
-    wait_until("the lost key is reported", || {
+    WAIT.must_hold("the lost key is reported", || {
         String::from_utf8_lossy(&cluster.ctl(&["status", "--json"]).stdout).contains("master_key_lost")
     });
     fs::rename(keys.path("b"), &service).unwrap();
     kill_process(node.pid(), Signal::HUP).unwrap();
-    wait_until("a new key has replaced it", || {
+    WAIT.must_hold("a new key has replaced it", || {
         node.metric("ferrite_encryption_master_key_lost") == 0.0
     });
     restart(&mut cluster);
-    assert_eq!(ctl(&cluster, "get key").trim(), "value");
+    assert_eq!(cluster.must_run("get key").trim(), "value");
 }
 
 /// `FERRITE_CRASH_ROUNDS` sets the number of kills.
@@ -386,7 +372,7 @@ async fn kills_during_rotations_lose_no_write() {
     }
     let data_key = || cluster.ctl_json(&["encryption"]).last().map(|row| row["data_key"].clone());
     let mut seen = Vec::new();
-    wait_until("a data key has rotated by age", || {
+    WAIT.must_hold("a data key has rotated by age", || {
         seen.extend(data_key());
         seen.first() != seen.last()
     });
@@ -397,9 +383,9 @@ fn a_backup_chain_needs_its_key() {
     let (keys, cluster) = (Keys::new(), Cluster::one(&[]));
     let [all, full, more] = ["backups", "backups/full", "backups/more"].map(|name| keys.path(name));
     let [right, wrong] = ["c", "a"].map(|name| format!("--encryption-key-file {}", keys.path(name)));
-    ctl(&cluster, "put key old");
-    ctl(&cluster, &format!("backup create --to {full} {right}"));
-    ctl(&cluster, "put key new");
+    cluster.must_run("put key old");
+    cluster.must_run(&format!("backup create --to {full} {right}"));
+    cluster.must_run("put key new");
     for (line, reason) in [
         (format!("backup verify {full}"), "is encrypted; pass its key"),
         (format!("backup verify {full} {wrong}"), "encrypted with another key"),
@@ -416,15 +402,17 @@ fn a_backup_chain_needs_its_key() {
             "{line}: {output:?}"
         );
     }
-    ctl(&cluster, &format!("backup create --to {more} --base {full} {right}"));
+    cluster.must_run(&format!("backup create --to {more} --base {full} {right}"));
     assert_eq!(
-        ctl(&cluster, &format!("backup prune {all} --keep 0s --yes {wrong}"))
+        cluster
+            .must_run(&format!("backup prune {all} --keep 0s --yes {wrong}"))
             .matches("unreadable")
             .count(),
         2
     );
     assert_eq!(
-        ctl(&cluster, &format!("backup list {all} {right}"))
+        cluster
+            .must_run(&format!("backup list {all} {right}"))
             .matches("complete")
             .count(),
         2
@@ -436,9 +424,9 @@ fn a_backup_chain_needs_its_key() {
             .status
             .success()
     );
-    ctl(&cluster, "del key");
-    ctl(&cluster, &format!("restore --yes --from {more} {right}"));
-    assert_eq!(ctl(&cluster, "get key").trim(), "new");
+    cluster.must_run("del key");
+    cluster.must_run(&format!("restore --yes --from {more} {right}"));
+    assert_eq!(cluster.must_run("get key").trim(), "new");
 }
 
 #[test]
@@ -449,6 +437,6 @@ fn a_rotation_includes_a_store_that_has_just_joined() {
     wait_for_keys(&cluster, |row| row["data_key"] != "plaintext");
     cluster.add_store();
     cluster.wait_until_ready().unwrap();
-    let printed = ctl(&cluster, "encryption rotate");
+    let printed = cluster.must_run("encryption rotate");
     assert_eq!(printed.matches(" current ").count(), 3, "{printed}");
 }

@@ -1,8 +1,7 @@
 //! Probes, metrics, `ctl status`, `ctl safe-to-stop` and the event list follow the present state of a cluster.
 
-use base::MonoTime;
 use serde_json::Value;
-use test_cluster::{self, Cluster, Node, Part};
+use test_cluster::{self, Cluster, Node, Part, Wait};
 use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_client::HealthClient;
@@ -10,13 +9,7 @@ use tonic_health::pb::health_client::HealthClient;
 use crate::process::{get, stderr};
 
 /// Polls more slowly and for longer than [`crate::process::must`], because the checks start processes and wait for collectors.
-fn eventually(what: &str, mut check: impl FnMut() -> bool) {
-    let deadline = MonoTime::now() + 2 * test_cluster::TIMEOUT;
-    while !check() {
-        assert!(MonoTime::now() < deadline, "gave up waiting until {what}");
-        std::thread::park_timeout(std::time::Duration::from_millis(200));
-    }
-}
+const WAIT: Wait = Wait::up_to(test_cluster::TIMEOUT.saturating_mul(2)).every_ms(200);
 
 fn page(node: &Node, path: &str) -> (u16, String) {
     get(&format!("http://{}/{path}", node.status))
@@ -27,7 +20,7 @@ fn must_report(cluster: &Cluster, observer: usize, code: &str, severity: &str) {
     let is_it = |reason: &Value| reason["code"] == code && reason["severity"] == severity && reason["since_ms"].is_u64();
     let is_listed = |status: &Value| status["reasons"].as_array().is_some_and(|all| all.iter().any(is_it));
     let series = format!(r#"ferrite_health_condition{{code="{code}",severity="{severity}"}}"#);
-    eventually(code, || {
+    WAIT.must_hold(code, || {
         cluster.nodes[observer].metric(&series) == 1.0 && cluster.ctl_json(&["status"]).iter().any(is_listed)
     });
 }
@@ -58,7 +51,7 @@ fn process_and_store_metrics_and_the_version_are_exported() {
         &of_store("raftstore_leaders"),
         &of_store("txn_gc_safe_point_timestamp_seconds"),
     ] {
-        eventually(name, || node.metric(name) > 0.0);
+        WAIT.must_hold(name, || node.metric(name) > 0.0);
     }
     if cfg!(target_os = "linux") {
         assert!(node.metric("process_resident_memory_bytes") > 1e6);
@@ -66,7 +59,7 @@ fn process_and_store_metrics_and_the_version_are_exported() {
     }
     if node.report()["stores"][0]["engine"] == "fjall" {
         let lookups = |labels: &str| node.metric(&format!("ferrite_engine_cache_lookups_total{{{labels}}}"));
-        eventually("a cached row is read", || {
+        WAIT.must_hold("a cached row is read", || {
             cluster.ctl(&["get", "k"]).status.success() && lookups(r#"cache="row",outcome="hit""#) > 0.0
         });
         assert!(lookups(r#"cache="block",outcome="miss""#) > 0.0);
@@ -111,7 +104,7 @@ async fn graceful_shutdown_is_not_ready_but_live() {
 #[test]
 fn only_a_debug_build_shortens_its_timers_and_warns_about_it() {
     let warns = |cluster: Cluster| {
-        eventually("the start is logged", || cluster.nodes[0].log().contains("store started"));
+        WAIT.must_hold("the start is logged", || cluster.nodes[0].log().contains("store started"));
         cluster.nodes[0].log().contains("timers are shortened")
     };
     assert_eq!(warns(Cluster::one_short(&[])), cfg!(debug_assertions));
@@ -144,7 +137,7 @@ fn crash_loop_and_impossible_placement_are_reported() {
     (0..3).for_each(|_| cluster.restart_with(3, &[]));
     must_report(&cluster, 0, "crash_loop", "warning");
     must_report(&cluster, 0, "rule_unsatisfiable", "warning");
-    eventually("the crash loop makes a stop unsafe", || {
+    WAIT.must_hold("the crash loop makes a stop unsafe", || {
         safe_to_stop(&cluster, &[&store]).1.contains("crashes repeatedly")
     });
 }
@@ -159,14 +152,14 @@ fn lost_quorum_is_reported_and_its_events_reach_the_other_members() {
 
     cluster.nodes[2].kill();
     assert_eq!(safe_to_stop(&cluster, &["pd-2"]).0, Some(1));
-    eventually("both quorums are named", || {
+    WAIT.must_hold("both quorums are named", || {
         let (_, reasons) = safe_to_stop(&cluster, &["pd-2"]);
         reasons.contains("PD would have no quorum") && reasons.contains("is down\nreason  region")
     });
 
     cluster.nodes[1].kill();
     must_report(&cluster, 0, "pd_no_leader", "critical");
-    eventually("the survivor is not ready", || page(&cluster.nodes[0], "ready").0 == 503);
+    WAIT.must_hold("the survivor is not ready", || page(&cluster.nodes[0], "ready").0 == 503);
     assert_eq!(page(&cluster.nodes[0], "live").0, 200);
 
     let has_outage = |node: &Node| page(node, "dashboard/api/events").1.contains("PD has no leader");
@@ -174,10 +167,10 @@ fn lost_quorum_is_reported_and_its_events_reach_the_other_members() {
         let journal = std::fs::read_to_string(node.data_dir().join("pd/events.json"));
         journal.is_ok_and(|journal| journal.contains("PD has no leader"))
     };
-    eventually("the survivor has recorded the outage", || is_copied(&cluster.nodes[0]));
+    WAIT.must_hold("the survivor has recorded the outage", || is_copied(&cluster.nodes[0]));
     cluster.nodes[1..].iter_mut().for_each(Node::start);
     cluster.nodes.iter_mut().for_each(Node::must_be_ready);
-    eventually("the others have copied the events", || cluster.nodes.iter().all(is_copied));
+    WAIT.must_hold("the others have copied the events", || cluster.nodes.iter().all(is_copied));
     cluster.nodes[0].kill();
-    eventually("the events are served", || has_outage(&cluster.nodes[1]));
+    WAIT.must_hold("the events are served", || has_outage(&cluster.nodes[1]));
 }

@@ -21,13 +21,6 @@ fn launch(api_version: &str, config: &str) -> Launch {
     }
 }
 
-#[track_caller]
-fn ctl(cluster: &Cluster, line: &str) -> String {
-    let output = cluster.ctl(&Vec::from_iter(["--timeout", "60s"].into_iter().chain(line.split(' '))));
-    assert!(output.status.success(), "`{line}`: {output:?}");
-    String::from_utf8(output.stdout).unwrap()
-}
-
 /// Runs `work` with the data of all nodes below `dir`, and then kills them.
 fn run_in(dir: &Path, cluster: &mut Cluster, work: impl FnOnce(&mut Cluster)) {
     for (number, node) in cluster.nodes.iter_mut().enumerate() {
@@ -51,23 +44,23 @@ fn check_cuts(
         run_in(dir, cluster, |cluster| {
             check(cluster, progress.get());
             let is_v2 = std::fs::read(dir.join("0/store/api-version")).unwrap() == b"v2\n";
-            ctl(cluster, &format!("{}put written again", if is_v2 { V2_FLAGS } else { "" }));
+            cluster.must_run(&format!("{}put written again", if is_v2 { V2_FLAGS } else { "" }));
         });
     });
 }
 
 /// Writes values that span several blocks to several regions. `flags` ends with a space, unless it is empty.
 fn fill(cluster: &Cluster, flags: &str) {
-    ctl(cluster, &format!("{flags}region --split-at=k1 --split-at=k2"));
+    cluster.must_run(&format!("{flags}region --split-at=k1 --split-at=k2"));
     for number in 0..3 {
-        ctl(cluster, &format!("{flags}put k{number} {}", "v".repeat(9000)));
+        cluster.must_run(&format!("{flags}put k{number} {}", "v".repeat(9000)));
     }
 }
 
 fn must_be_filled(cluster: &Cluster, flags: &str) {
     let expected = String::from_iter((0..3).map(|number| format!("k{number}\t{}\n", "v".repeat(9000))));
     assert!(
-        ctl(cluster, &format!("{flags}scan --prefix k")) == expected,
+        cluster.must_run(&format!("{flags}scan --prefix k")) == expected,
         "the values differ"
     );
 }
@@ -76,7 +69,7 @@ fn must_be_filled(cluster: &Cluster, flags: &str) {
 fn the_first_start_survives_cuts() {
     let mut cluster = launch("v1", "small.toml").stopped(&[Part::Both]).unwrap();
     let operation = |cluster: &mut Cluster, progress: &Progress| {
-        ctl(cluster, "put k v");
+        cluster.must_run("put k v");
         progress.raise(1);
         cluster.nodes[0].stop();
         cluster.start_all();
@@ -86,7 +79,7 @@ fn the_first_start_survives_cuts() {
         &mut cluster,
         operation,
         |cluster, progress| {
-            assert!(ctl(cluster, "scan --prefix k") == "k\tv\n" || progress == 0);
+            assert!(cluster.must_run("scan --prefix k") == "k\tv\n" || progress == 0);
         },
     );
 }
@@ -98,7 +91,7 @@ fn the_migration_of_release_0_1_survives_cuts() {
     for dir in [&dir, &control] {
         tar("-xzf", "0.1.0", "v1", &dir.path().join("0"));
     }
-    let read = |cluster: &Cluster| ctl(cluster, "scan --prefix key-00") + &ctl(cluster, "scan --txn --prefix key-00");
+    let read = |cluster: &Cluster| cluster.must_run("scan --prefix key-00") + &cluster.must_run("scan --txn --prefix key-00");
     let mut expected = String::new();
     run_in(control.path(), &mut cluster, |cluster| expected = read(cluster));
     assert!(expected.contains("raw 1 2;") && expected.contains("txn 1 2;"));
@@ -131,25 +124,25 @@ fn a_key_rotation_and_the_removal_of_a_keyspace_survive_cuts() {
     run_in(dir.path(), &mut cluster, |cluster| {
         fill(cluster, V2_FLAGS);
         for line in ["keyspace create shop", "--keyspace shop put k v", "keyspace disable shop"] {
-            ctl(cluster, line);
+            cluster.must_run(line);
         }
     });
     let operation = |cluster: &mut Cluster, progress: &Progress| {
-        ctl(cluster, "encryption rotate");
-        ctl(cluster, "keyspace remove shop --yes");
+        cluster.must_run("encryption rotate");
+        cluster.must_run("keyspace remove shop --yes");
         progress.raise(1);
         let record = cluster.nodes[0].data_dir().join("store/erased-keyspaces");
         let is_erased = || record.metadata().is_ok_and(|meta| meta.len() > 0);
         cluster
             .wait_until("the keyspace is erased from the Raft log", is_erased)
             .unwrap();
-        ctl(cluster, "compact");
-        let is_retired = || !ctl(cluster, "encryption").contains(" old ");
+        cluster.must_run("compact");
+        let is_retired = || !cluster.must_run("encryption").contains(" old ");
         cluster.wait_until("the old keys are retired", is_retired).unwrap();
     };
     check_cuts(dir.path(), &mut cluster, operation, |cluster, progress| {
         must_be_filled(cluster, V2_FLAGS);
-        assert!(progress == 0 || ctl(cluster, "keyspace").contains("tombstone"));
+        assert!(progress == 0 || cluster.must_run("keyspace").contains("tombstone"));
     });
 }
 
@@ -159,20 +152,20 @@ fn a_restore_survives_cuts() {
     let [dir, backup] = [(); 2].map(|()| tempfile::tempdir().unwrap());
     let (backup, value) = (backup.path().join("full"), "v".repeat(100_000));
     run_in(dir.path(), &mut cluster, |cluster| {
-        ctl(cluster, &format!("put --txn k {value}"));
-        ctl(cluster, &format!("backup create --to {}", backup.display()));
-        ctl(cluster, "put --txn k changed");
+        cluster.must_run(&format!("put --txn k {value}"));
+        cluster.must_run(&format!("backup create --to {}", backup.display()));
+        cluster.must_run("put --txn k changed");
     });
     let restore = format!("restore --from {} --yes", backup.display());
     let operation = |cluster: &mut Cluster, progress: &Progress| {
-        ctl(cluster, &restore);
+        cluster.must_run(&restore);
         progress.raise(1);
     };
     check_cuts(dir.path(), &mut cluster, operation, |cluster, progress| {
         if progress == 0 {
-            ctl(cluster, &restore);
+            cluster.must_run(&restore);
         }
-        assert!(ctl(cluster, "scan --txn") == format!("k\t{value}\n"), "the value differs");
+        assert!(cluster.must_run("scan --txn") == format!("k\t{value}\n"), "the value differs");
     });
 }
 
@@ -194,7 +187,7 @@ fn a_new_store_and_its_raft_snapshots_survive_cuts() {
         |cluster, _| {
             cluster.must_be_replicated();
             must_be_filled(cluster, "");
-            ctl(cluster, "region --compare");
+            cluster.must_run("region --compare");
         },
     );
 }

@@ -3,10 +3,11 @@
 use std::path::{Path, PathBuf};
 
 use rustix::process::Signal;
+use test_cluster::Ctl;
 use tls::Dialer;
 use tls::authority::{Authority, Files};
 
-use crate::process::{Server, TIMEOUT, run, stderr};
+use crate::process::{Server, TIMEOUT, stderr};
 
 struct Secured {
     server: Server,
@@ -48,19 +49,8 @@ impl Secured {
             Files::new(self.dir.path(), name),
         );
         let [ca, cert, key] = [&ca, &cert, &key].map(|path| path.to_str().unwrap());
-        let flags = [
-            "ctl",
-            "--timeout=30s",
-            "--pd-addr",
-            &pd,
-            "--ca-path",
-            ca,
-            "--cert-path",
-            cert,
-            "--key-path",
-            key,
-        ];
-        run(&flags.into_iter().chain(line.split(' ')).collect::<Vec<_>>())
+        let flags = ["--ca-path", ca, "--cert-path", cert, "--key-path", key];
+        Ctl::at(&pd).timeout("30s").args(flags).line(line).output()
     }
 }
 

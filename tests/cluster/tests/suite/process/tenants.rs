@@ -13,12 +13,11 @@ mod watches;
 
 use std::path::PathBuf;
 use std::process::Output;
-use std::time::Duration;
 
 use ::tls::Dialer;
 use ::tls::authority::{Authority, Files};
 use client::{Api, ClientOptions, Hint, Keyspace, RawClient, TxnClient};
-use test_cluster::{Cluster, Part, TIMEOUT};
+use test_cluster::{Cluster, Ctl, Part, TIMEOUT, Wait};
 use tonic::transport::Channel;
 
 use crate::process::stderr;
@@ -56,21 +55,19 @@ impl Secure {
         Files::new(self.dir.path(), name)
     }
 
+    /// Prepares `ferrite ctl` with the certificate `name`.
+    fn new_ctl(&self, name: &str) -> Ctl<'_> {
+        self.cluster.new_ctl_bare().args(flags(&self.files(name))).timeout("30s")
+    }
+
     /// Runs `ferrite ctl` with the certificate `name`. `line` is split at spaces.
     fn ctl(&self, name: &str, line: &str) -> Output {
-        let flags = flags(&self.files(name));
-        let args = flags
-            .iter()
-            .map(String::as_str)
-            .chain(["--timeout", "30s"])
-            .chain(line.split(' '));
-        self.cluster.ctl_bare(&args.collect::<Vec<_>>())
+        self.new_ctl(name).line(line).output()
     }
 
     /// Runs `ferrite ctl` as an admin, which must succeed.
     fn admin(&self, line: &str) {
-        let output = self.ctl("ops", line);
-        assert!(output.status.success(), "{line}: {}", stderr(&output));
+        self.new_ctl("ops").line(line).must_succeed();
     }
 
     fn options(&self, name: &str, api: Api) -> ClientOptions {
@@ -124,10 +121,6 @@ fn assert_refused<T: std::fmt::Debug>(outcome: Result<T, client::Error>, reason:
     );
 }
 
-async fn wait_until(what: &str, mut done: impl AsyncFnMut() -> bool) {
-    let deadline = base::MonoTime::now() + 2 * TIMEOUT;
-    while !done().await {
-        assert!(base::MonoTime::now() < deadline, "timed out: {what}");
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
+async fn wait_until(what: &str, done: impl AsyncFnMut() -> bool) {
+    cluster_tests::wait_with(Wait::up_to(2 * TIMEOUT).every_ms(50), what, done).await;
 }

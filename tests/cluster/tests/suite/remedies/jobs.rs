@@ -200,9 +200,5 @@ fn agent(site: &Site, name: &str, directory: &str) -> Agent {
 }
 
 fn background(site: &Site, args: &[&str]) -> Process {
-    let mut command = Command::new(test_cluster::ferrite());
-    command
-        .args(["ctl", "--pd-addr", &site.cluster.endpoints().join(",")])
-        .args(args);
-    Process::start("ctl", command.envs(site.cluster.timings_env()), site.dir()).unwrap()
+    Process::start("ctl", &mut site.cluster.new_ctl().args(args).into_command(), site.dir()).unwrap()
 }

@@ -1,7 +1,5 @@
 //! The remedies for an interrupted switchover, and for the fenced keys that it leaves.
 
-use std::process::Command;
-
 use client::{AbortKind, ClientOptions, RawClient};
 use dashboard::Condition::{self, *};
 use test_cluster::Cluster;
@@ -67,7 +65,5 @@ fn switch_over_and_back(keys: &[&str], fenced: Condition, advice: &str) -> Outco
 }
 
 fn background(site: &Site, name: &str, cluster: &Cluster, args: &[&str]) -> Process {
-    let mut command = Command::new(test_cluster::ferrite());
-    command.args(["ctl", "--pd-addr", &cluster.endpoints().join(",")]).args(args);
-    Process::start(name, command.envs(cluster.timings_env()), site.dir()).unwrap()
+    Process::start(name, &mut cluster.new_ctl().args(args).into_command(), site.dir()).unwrap()
 }

@@ -5,15 +5,14 @@ use std::path::{Path, PathBuf};
 use std::process::Output;
 use std::time::Duration;
 
-use base::MonoTime;
 use dashboard::{Condition, Health, Reason, Verdict};
 use tempfile::TempDir;
-use test_cluster::{Cluster, Launch, Part};
+use test_cluster::{Cluster, Launch, Part, Wait};
 
 /// A passing case never waits this long.
 const TIMEOUT: Duration = Duration::from_secs(150);
 /// Most polls start a process, and the status changes only once per second.
-const POLL_PAUSE: Duration = Duration::from_millis(400);
+const POLL_PAUSE_MS: u64 = 400;
 /// The flags that select raw and transactional keys.
 const KINDS: [&[&str]; 2] = [&[], &["--txn"]];
 
@@ -152,28 +151,20 @@ impl Site {
     #[track_caller]
     pub fn ctl(&self, args: &[&str]) -> String {
         // There is no second attempt, so this one must outlast elections and a busy machine.
-        let output = self.cluster.ctl(&[&["--timeout", "60s"], args].concat());
-        assert!(output.status.success(), "{args:?} failed: {}", printed(&output));
-        printed(&output)
+        printed(&self.cluster.new_ctl().timeout("60s").args(args).must_exit(0))
     }
 
     /// Like [`Site::ctl`], but repeats the command until it succeeds.
     #[track_caller]
     pub fn retry(&self, args: &[&str]) -> String {
-        let deadline = MonoTime::now() + self.timeout;
-        loop {
+        let mut text = String::new();
+        let found = self.wait().poll(|| {
             let output = self.cluster.ctl(args);
-            if output.status.success() {
-                return printed(&output);
-            }
-            assert!(
-                MonoTime::now() < deadline,
-                "{args:?} keeps failing: {}{:#?}",
-                printed(&output),
-                self.health()
-            );
-            std::thread::park_timeout(POLL_PAUSE);
-        }
+            text = printed(&output);
+            output.status.success().then_some(())
+        });
+        assert!(found.is_some(), "{args:?} keeps failing: {text}{:#?}", self.health());
+        text
     }
 
     /// Returns what `ferrite ctl status` reports, or else a status port, which needs no PD member.
@@ -189,23 +180,18 @@ impl Site {
     /// Polls until `poll` returns a value. `what` completes the sentence "waited until".
     #[track_caller]
     pub fn until<T>(&mut self, what: &str, mut poll: impl FnMut(&mut Site) -> Option<T>) -> T {
-        let deadline = MonoTime::now() + self.timeout;
-        loop {
+        let found = self.wait().poll(|| {
             for node in self.cluster.nodes.iter_mut().filter(|_| self.is_supervised) {
                 if node.try_wait().is_ok_and(|exit| exit.is_some()) {
                     node.start();
                 }
             }
-            if let Some(value) = poll(self) {
-                return value;
-            }
-            assert!(
-                MonoTime::now() < deadline,
-                "gave up waiting until {what}: {:#?}",
-                self.health()
-            );
-            std::thread::park_timeout(POLL_PAUSE);
-        }
+            poll(self)
+        });
+        let Some(value) = found else {
+            panic!("gave up waiting until {what}: {:#?}", self.health());
+        };
+        value
     }
 
     /// Returns the reason if the status reports `condition`, and recommends `advice`: the words that the case then follows.
@@ -268,6 +254,10 @@ impl Site {
         }
         self.must_have_equal_replicas();
         Outcome::Resolved(self.reported)
+    }
+
+    fn wait(&self) -> Wait {
+        Wait::up_to(self.timeout).every_ms(POLL_PAUSE_MS)
     }
 }
 

@@ -3,7 +3,6 @@
 mod slow_link;
 
 use std::net::SocketAddr;
-use std::process::{Command, Output};
 use std::time::Duration;
 
 use base::MonoTime;
@@ -17,7 +16,7 @@ use proto::import_sstpb::import_sst_client::ImportSstClient;
 use proto::import_sstpb::write_request::Chunk;
 use proto::import_sstpb::{MultiIngestRequest, Pair, SstMeta, WriteBatch, WriteRequest};
 use proto::kvrpcpb::Context;
-use test_cluster::{Cluster, Host, Part, TIMEOUT, free_ports};
+use test_cluster::{Cluster, Ctl, Host, Part, TIMEOUT, free_ports};
 use tokio::net::{TcpListener, TcpStream};
 
 use super::connect_ferrite;
@@ -63,17 +62,9 @@ async fn balance(listener: TcpListener, entries: Vec<SocketAddr>) {
     }
 }
 
-fn ctl(address: &str, line: &str) -> Output {
-    let mut command = Command::new(test_cluster::binary().unwrap());
-    command.args(["ctl", "--pd-addr", address]).args(line.split(' '));
-    tokio::task::block_in_place(|| command.output().unwrap())
-}
-
 #[track_caller]
 fn must_ctl(address: &str, line: &str) -> String {
-    let output = ctl(address, &format!("--timeout 30s {line}"));
-    assert!(output.status.success(), "{line}: {output:?}");
-    String::from_utf8(output.stdout).unwrap()
+    tokio::task::block_in_place(|| Ctl::at(address).timeout("30s").line(line).must_succeed())
 }
 
 async fn write(client: &TxnClient, value: &str) -> Result<(), client::Error> {
@@ -194,7 +185,8 @@ async fn an_unreachable_store_points_to_the_entry_port() {
     let counted = |outcome| cluster.nodes[0].metric(&format!("ferrite_entry_requests_total{{outcome=\"{outcome}\"}}"));
     assert!(counted("local") > 0.0 && counted("relayed") == 0.0);
     super::wait_until("the error names the flag", async || {
-        let direct = ctl(&cluster.endpoints()[0], "--timeout 300ms get greeting");
+        let direct = Ctl::at(&cluster.endpoints()[0]).timeout("300ms").line("get greeting");
+        let direct = tokio::task::block_in_place(|| direct.output());
         String::from_utf8_lossy(&direct.stderr).contains("--entry-addr")
     })
     .await;

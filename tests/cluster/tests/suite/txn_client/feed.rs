@@ -159,15 +159,6 @@ async fn changes_until(watch: &mut Watch, ts: Ts) -> Result<Vec<String>, WatchEr
     Ok(changes)
 }
 
-fn must_run(setup: &Setup, args: &[&str]) {
-    let output = setup.cluster.ctl(args);
-    assert!(
-        output.status.success(),
-        "{args:?}: {}",
-        String::from_utf8_lossy(&output.stderr)
-    );
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn ticdc_gets_versions_old_values_and_errors_by_request() {
     let setup = Setup::v1();
@@ -336,7 +327,9 @@ async fn a_flashback_arrives_as_one_transaction() {
     let start = put(&client, "z", "mistake", TxnOptions::default()).await;
     let mut watch = client.watch(.., after(start)).await.expect("watch");
     changes_until(&mut watch, Ts(start.0 + 1)).await.expect("progress");
-    must_run(&setup, &["flashback", "--to-time", &target.to_string(), "--yes"]);
+    setup
+        .cluster
+        .must_ctl(&["flashback", "--to-time", &target.to_string(), "--yes"]);
     let end = client.timestamp().await.expect("a timestamp");
     let mut batches = Vec::new();
     while watch.checkpoint() < end {
@@ -363,7 +356,7 @@ async fn raw_history_follows_its_range(api: Api) {
     let history = async |from: Ts| changes_until(&mut client.watch("a".."c", after(from)).await?, now().await).await;
     let too_early = now().await;
     assert!(matches!(history(too_early).await, Err(WatchError::FeedDisabled)));
-    must_run(&setup, &[keyspace, &["feed", "enable", "a", "d"]].concat());
+    setup.cluster.must_ctl(&[keyspace, &["feed", "enable", "a", "d"]].concat());
     let ranges = setup.cluster.ctl_json(&[keyspace, &["feed", "ranges"]].concat());
     assert!(
         ranges.len() == 1 && ranges[0]["start"] == "a" && ranges[0]["end"] == "d",
@@ -390,8 +383,8 @@ async fn raw_history_follows_its_range(api: Api) {
     let node = setup.cluster.add_store();
     node.must_be_ready();
     let new_store = node.store_id();
-    must_run(&setup, &["scheduler", "remove", "balance-leader"]);
-    must_run(&setup, &["scheduler", "remove", "balance-region"]);
+    setup.cluster.must_ctl(&["scheduler", "remove", "balance-leader"]);
+    setup.cluster.must_ctl(&["scheduler", "remove", "balance-region"]);
     for key in ["a", "b"] {
         wait_until("the new store leads the region", async || {
             let found = client.pd().region(client.border(key)).await.expect("a region");
@@ -413,7 +406,9 @@ async fn raw_history_follows_its_range(api: Api) {
         .await;
     }
     assert_eq!(history(start).await.expect("changes"), expected);
-    must_run(&setup, &[keyspace, &["feed", "disable", "--prefix", "b", "--yes"]].concat());
+    setup
+        .cluster
+        .must_ctl(&[keyspace, &["feed", "disable", "--prefix", "b", "--yes"]].concat());
     assert!(matches!(
         changes_until(&mut live, Ts::MAX).await,
         Err(WatchError::FeedDisabled)

@@ -1,8 +1,6 @@
 //! Runs the transaction tests with Ferrite's client, and with `ferrite ctl txn` on top of it.
 
 use std::collections::BTreeMap;
-use std::io::Write;
-use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use base::Ts;
@@ -315,14 +313,7 @@ async fn whole_api_v2() {
 
 /// Runs `ctl --json` with these arguments, and returns one object per output line.
 fn ctl_json(setup: &Setup, args: &[&str]) -> Vec<serde_json::Value> {
-    let mut command = Command::new(test_cluster::ferrite());
-    command
-        .args(["ctl", "--pd-addr", &setup.cluster.endpoints()[0], "--json"])
-        .args(args);
-    let output = command.output().expect("the binary runs");
-    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-    let text = String::from_utf8(output.stdout).expect("text");
-    text.lines().map(|line| serde_json::from_str(line).expect("JSON")).collect()
+    test_cluster::rows(&setup.cluster.new_ctl().line("--json").args(args).must_exit(0))
 }
 
 /// `ctl` shows all versions and locks of a key (including in-memory locks), the locks of all regions, and lock waits.
@@ -429,26 +420,14 @@ async fn keyspaces_keep_transactions_apart() {
 }
 
 /// Runs a `ctl txn` script, and returns its exit code, standard output and standard error.
-fn ctl(setup: &Setup, script: &str) -> (i32, String, String) {
-    let mut command = Command::new(test_cluster::ferrite());
-    command.args(["ctl", "--pd-addr", &setup.cluster.endpoints()[0], "txn", "--timeout", "20s"]);
-    command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
-    let mut child = command.spawn().expect("the binary runs");
-    // A script that ends early leaves the rest unread.
-    drop(child.stdin.take().expect("a pipe").write_all(script.as_bytes()));
-    let output = child.wait_with_output().expect("ends");
-    let text = |bytes| String::from_utf8(bytes).expect("text");
-    (
-        output.status.code().expect("ended by itself"),
-        text(output.stdout),
-        text(output.stderr),
-    )
+fn run_script(setup: &Setup, script: &str) -> (i32, String, String) {
+    setup.cluster.new_ctl().timeout("20s").line("txn").input(script).texts()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn ctl_txn() {
     let setup = Setup::v1();
-    let (code, out, err) = ctl(
+    let (code, out, err) = run_script(
         &setup,
         "begin\nput a 1\nput 'h h' 'two words'\nscan\ncommit\nbegin pessimistic\nlock a\nget a\nrollback\n",
     );
@@ -461,9 +440,9 @@ async fn ctl_txn() {
         number(lines[0]) < number(lines[3]) && number(lines[3]) <= number(lines[4]),
         "{out}"
     );
-    let (code, _, err) = ctl(&setup, "begin\nput a 2\n");
+    let (code, _, err) = run_script(&setup, "begin\nput a 2\n");
     assert_eq!((code, err.contains("rolled back")), (1, true), "{err}");
-    let (code, _, err) = ctl(&setup, "put a 2\nbegin\n");
+    let (code, _, err) = run_script(&setup, "put a 2\nbegin\n");
     assert_eq!(code, 2);
     assert!(err.contains("line 1: put a 2") && err.contains("run `begin` first"), "{err}");
     assert_eq!(get(&setup.own().await, Ts::MAX, "a").await, Some("1".into()));

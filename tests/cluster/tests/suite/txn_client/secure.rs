@@ -169,16 +169,7 @@ async fn an_application_certificate_cannot_act_as_a_store_or_an_operator() {
     let secure = Secure::start(&["--config", config.path().to_str().unwrap()]);
     let operator = Files::new(secure.dir.path(), "ops");
     issue_certificate(&operator, &[&secure.issuer], &secure.issuer, "ops");
-    let ctl = |files: &Files, args: &[&str]| {
-        let flags = flags(files);
-        secure.cluster.ctl_bare(
-            &flags
-                .iter()
-                .map(String::as_str)
-                .chain(args.iter().copied())
-                .collect::<Vec<_>>(),
-        )
-    };
+    let ctl = |files: &Files, args: &[&str]| secure.cluster.new_ctl_bare().args(flags(files)).args(args).output();
     assert!(ctl(&secure.client, &["put", "k", "v"]).status.success());
     let schedule = ["scheduler", "location-labels", "zone"];
     let denied = String::from_utf8(ctl(&secure.client, &schedule).stderr).unwrap();
@@ -253,18 +244,7 @@ fn ctl_works(secure: &Secure) {
         secure.cluster.ctl_bare(&["get", "raw", "--timeout", "2s"]),
     );
     assert_eq!(bare.status.code(), Some(2));
-    let ctl = |args: &[&str]| {
-        let flags = flags.iter().map(String::as_str);
-        let reported = secure
-            .cluster
-            .ctl_bare(&flags.chain(args.iter().copied()).collect::<Vec<_>>());
-        assert!(
-            reported.status.success(),
-            "{args:?}: {}",
-            String::from_utf8_lossy(&reported.stderr)
-        );
-        String::from_utf8(reported.stdout).expect("text")
-    };
+    let ctl = |args: &[&str]| secure.cluster.new_ctl_bare().args(&flags).args(args).must_succeed();
     assert_eq!(ctl(&["get", "raw"]), "1\n");
     // These commands bypass the client library, and call the stores and PD's own service directly.
     assert!(ctl(&["mvcc", "a", "--json"]).contains("commit_ts"));

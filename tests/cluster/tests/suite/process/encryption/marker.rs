@@ -5,7 +5,7 @@ use std::path::Path;
 
 use test_cluster::{Cluster, Part};
 
-use super::{Keys, MARKER, ctl, marked, wait_until};
+use super::{Keys, MARKER, WAIT, marked};
 
 const PAIRS: usize = 1500;
 
@@ -38,7 +38,7 @@ fn files_with_marker(is_encrypted: bool) -> BTreeSet<String> {
         format!("rule set test/marked --count 1 --override --yes --start {MARKER}x --end {MARKER}y"),
         format!("put {MARKER}last {MARKER}"),
     ] {
-        ctl(&cluster, &line);
+        cluster.must_run(&line);
     }
     // The error of this job names its keys.
     let prefix = format!("{MARKER}absent");
@@ -51,7 +51,7 @@ fn files_with_marker(is_encrypted: bool) -> BTreeSet<String> {
         "--prefix",
         &prefix,
     ]);
-    wait_until("the job's failure is logged", || {
+    WAIT.must_hold("the job's failure is logged", || {
         std::fs::read_to_string(&log).unwrap().contains("job failed")
     });
     search(&cluster);
@@ -59,7 +59,7 @@ fn files_with_marker(is_encrypted: bool) -> BTreeSet<String> {
     let stores = [0, 1].map(|node| cluster.nodes[node].store_id());
     let region = || cluster.ctl_json(&["region", "--key", &format!("{MARKER}last")]).pop();
     let mut origin = None;
-    wait_until("the replica has moved", || {
+    WAIT.must_hold("the replica has moved", || {
         let Some(region) = region() else { return false };
         let Some(voter) = region["voters"][0].as_u64() else {
             return false;
@@ -78,14 +78,14 @@ fn files_with_marker(is_encrypted: bool) -> BTreeSet<String> {
         "compact".into(),
         format!("put {MARKER}unflushed {MARKER}"),
     ] {
-        ctl(&cluster, &line);
+        cluster.must_run(&line);
         search(&cluster);
     }
 
     cluster.nodes.iter_mut().for_each(|node| node.kill());
     search(&cluster);
     cluster.start_all();
-    let pairs = ctl(&cluster, &format!("scan --prefix {MARKER} --limit 10000"));
+    let pairs = cluster.must_run(&format!("scan --prefix {MARKER} --limit 10000"));
     assert_eq!(pairs.lines().count(), PAIRS + 2);
     search(&cluster);
     found

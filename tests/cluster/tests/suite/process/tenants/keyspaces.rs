@@ -18,8 +18,8 @@ const MIB: u64 = 1 << 20;
 /// Starts a node with the keyspaces `shop` and `other`, and returns their clients.
 async fn start() -> (Cluster, RawClient, TxnClient, RawClient) {
     let cluster = Cluster::one(&["--api-version", "v2"]);
-    ctl(&cluster, "keyspace create shop");
-    ctl(&cluster, "keyspace create other");
+    cluster.new_ctl().line("keyspace create shop").must_succeed();
+    cluster.new_ctl().line("keyspace create other").must_succeed();
     let options = |id| ClientOptions {
         api: keyspace(id),
         deadline: TIMEOUT,
@@ -30,11 +30,6 @@ async fn start() -> (Cluster, RawClient, TxnClient, RawClient) {
     let txn = TxnClient::connect(&endpoints, options(1024)).await.expect("connect");
     let (shop, other) = (raw(1024).await, raw(1025).await);
     (cluster, shop, txn, other)
-}
-
-fn ctl(cluster: &Cluster, line: &str) {
-    let output = cluster.ctl(&line.split(' ').collect::<Vec<_>>());
-    assert!(output.status.success(), "{line}: {}", stderr(&output));
 }
 
 fn usage(cluster: &Cluster) -> Value {
@@ -86,12 +81,12 @@ async fn a_keyspace_is_disabled_enabled_and_deleted() {
     txn.write(vec![("k".into(), Some("v".into()))], TxnOptions::default())
         .await
         .expect("write");
-    ctl(&cluster, "compact");
+    cluster.new_ctl().line("compact").must_succeed();
     let engine = cluster.nodes[0].data_dir().join("store/engine");
     assert!(sst_bytes(&engine) > 8 * MIB);
     assert!(stderr(&cluster.ctl(&["keyspace", "delete", "shop", "--yes"])).contains("is enabled"));
 
-    ctl(&cluster, "keyspace disable shop");
+    cluster.new_ctl().line("keyspace disable shop").must_succeed();
     cluster.restart_with(0, &[]);
     assert_refused(shop.get("00-00").await, "keyspace `shop` is disabled");
     assert_refused(shop.delete_range(..).await, "is disabled");
@@ -105,8 +100,8 @@ async fn a_keyspace_is_disabled_enabled_and_deleted() {
     })
     .await;
 
-    ctl(&cluster, "keyspace disable shop");
-    ctl(&cluster, "keyspace delete shop --yes");
+    cluster.new_ctl().line("keyspace disable shop").must_succeed();
+    cluster.new_ctl().line("keyspace delete shop --yes").must_succeed();
     wait_until("the disk is freed", async || sst_bytes(&engine) < MIB).await;
     assert_refused(shop.put("k", "v").await, "keyspace `shop` was deleted");
     assert_eq!(other.get("k").await.expect("get").as_deref(), Some(&b"kept"[..]));
@@ -119,7 +114,7 @@ async fn a_deleted_keyspace_leaves_the_raft_log_of_a_hibernated_region() {
     let config = tempfile::NamedTempFile::new().expect("a temporary file");
     std::fs::write(config.path(), "[raft]\nflush-interval = '200ms'\nhibernate-after = '200ms'\n").expect("write");
     let cluster = Cluster::one(&["--api-version", "v2", "--config", &config.path().display().to_string()]);
-    ctl(&cluster, "keyspace create shop");
+    cluster.new_ctl().line("keyspace create shop").must_succeed();
     let options = ClientOptions {
         api: keyspace(1024),
         deadline: TIMEOUT,
@@ -134,8 +129,8 @@ async fn a_deleted_keyspace_leaves_the_raft_log_of_a_hibernated_region() {
     };
     assert!(is_in_log());
 
-    ctl(&cluster, "keyspace disable shop");
-    ctl(&cluster, "keyspace delete shop --yes");
+    cluster.new_ctl().line("keyspace disable shop").must_succeed();
+    cluster.new_ctl().line("keyspace delete shop --yes").must_succeed();
     wait_until("the log is erased", async || {
         cluster.logs().contains("erased deleted keyspaces from the Raft log")
     })
@@ -149,7 +144,7 @@ async fn a_full_keyspace_accepts_deletes_and_then_writes_again() {
     fill(&shop, 3).await;
     let lease = txn.lock("leader", LeaseOptions::new(10 * TIMEOUT)).await.expect("lock");
     assert!(stderr(&cluster.ctl(&["keyspace", "quota", "shop", "--space", "2"])).contains("add a unit"));
-    ctl(&cluster, "keyspace quota shop --space 2MiB");
+    cluster.new_ctl().line("keyspace quota shop --space 2MiB").must_succeed();
     wait_until("the quota applies", async || shop.put("k", "v").await.is_err()).await;
     assert_refused(shop.put("k", "v").await, "space quota");
     assert_refused(
@@ -183,7 +178,7 @@ async fn a_full_keyspace_accepts_deletes_and_then_writes_again() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_rate_quota_paces_only_its_keyspace() {
     let (cluster, shop, _, other) = start().await;
-    ctl(&cluster, "keyspace quota shop --rate 20");
+    cluster.new_ctl().line("keyspace quota shop --rate 20").must_succeed();
     let throttled = || usage(&cluster)["throttled"].as_u64() > Some(0);
     let send = async |client: &RawClient, count| {
         futures::future::try_join_all((0..count).map(|_| client.get("k")))
@@ -209,7 +204,7 @@ async fn a_rate_quota_paces_only_its_keyspace() {
     .await;
     // At 20 per second, these would exceed their deadline.
     send(&other, 1000).await;
-    ctl(&cluster, "keyspace quota shop --rate 0");
+    cluster.new_ctl().line("keyspace quota shop --rate 0").must_succeed();
     send(&shop, 1000).await;
 }
 
@@ -223,13 +218,16 @@ async fn a_short_life_time_collects_only_its_keyspace_despite_the_backup_of_anot
     let default = TxnClient::connect(&cluster.endpoints(), options).await.expect("connect");
     other.put("k", "v").await.expect("put");
     let to = dir.path().display();
-    ctl(
-        &cluster,
-        &format!("--keyspace other backup create --to {to}/one --keep-history 1h"),
-    );
+    cluster
+        .new_ctl()
+        .line(&format!("--keyspace other backup create --to {to}/one --keep-history 1h"))
+        .must_succeed();
     let old = shop.pd().timestamp().await.expect("a timestamp");
 
-    ctl(&cluster, "keyspace quota shop --gc-life-time 1s --priority low");
+    cluster
+        .new_ctl()
+        .line("keyspace quota shop --gc-life-time 1s --priority low")
+        .must_succeed();
     let shown = usage(&cluster);
     assert_eq!([&shown["gc_life_time"], &shown["priority"]], ["1s", "low"]);
     wait_until("GC has passed the backup of the other keyspace", async || {

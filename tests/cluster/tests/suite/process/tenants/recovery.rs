@@ -1,7 +1,5 @@
 //! Restores and standbys carry grants, quotas and revoked certificates.
 
-use std::process::Command;
-
 use ::recovery::{Connections, lease};
 use testkit::Process;
 
@@ -26,9 +24,7 @@ fn revoked(secure: &Secure) -> String {
 }
 
 fn background(secure: &Secure, line: &str) -> Process {
-    let mut command = Command::new(test_cluster::ferrite());
-    command.args(["ctl", "--timeout", "30s", "--pd-addr", &secure.cluster.endpoints()[0]]);
-    command.args(line.split(' ')).args(flags(&secure.files("ops")));
+    let mut command = secure.new_ctl("ops").line(line).into_command();
     Process::start("follower", &mut command, secure.dir.path()).unwrap()
 }
 
