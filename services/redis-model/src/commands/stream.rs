@@ -26,7 +26,7 @@ use crate::storage::Pair;
 use crate::value::{Kind, Value};
 
 const ENTRIES: &[u8] = b"e";
-/// Trimming with `~` removes entries in runs of this many, as Redis removes whole nodes.
+/// Trimming with `~` removes entries in runs of this many, as Redis removes whole nodes. Only `LIMIT` cuts a run short.
 const TRIM_RUN: u64 = 100;
 const TRIM_LIMIT_DEFAULT: u64 = 100 * TRIM_RUN;
 
@@ -174,7 +174,7 @@ impl Options {
     }
 
     fn trim(&self, cx: &mut Context<'_>, stream: &mut Value) -> Outcome<()> {
-        let (mut count, below) = match self.threshold {
+        let (count, below) = match self.threshold {
             None => return Ok(()),
             Some(Threshold::MaxLen(len)) => (stream.len.saturating_sub(len), None),
             Some(Threshold::MinId(id)) => (stream.len, Some(id)),
@@ -187,9 +187,12 @@ impl Options {
                 count
             }
         };
-        if let (true, limit @ 1..) = (self.is_approximate, self.limit.unwrap_or(TRIM_LIMIT_DEFAULT)) {
-            count = whole_runs(count.min(limit));
-        }
+        let limit = match self.limit.unwrap_or(TRIM_LIMIT_DEFAULT) {
+            limit @ 1.. if self.is_approximate => limit,
+            _ => len,
+        };
+        // The limit applies after the rounding. Otherwise a limit below one run would never remove anything.
+        let count = whole_runs(count).min(limit.next_multiple_of(TRIM_RUN));
         let mut span = entry_span();
         if let Some(id) = below {
             span.end = id.subkey(ENTRIES);
@@ -201,7 +204,7 @@ impl Options {
                 Ok((subkeys.len() as u64) < count)
             })?;
         }
-        subkeys.truncate(whole_runs(subkeys.len() as u64) as usize);
+        subkeys.truncate(whole_runs(subkeys.len() as u64).min(limit) as usize);
         stream.len -= subkeys.len() as u64;
         subkeys.iter().try_for_each(|subkey| stream.remove(cx, subkey))
     }

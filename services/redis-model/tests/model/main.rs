@@ -4,6 +4,7 @@ mod differential;
 mod dump;
 mod hyperloglog;
 mod session;
+mod trimming;
 
 use differential::{Connection, RedisServer};
 use redis_model::{Database, Options};
