@@ -3,6 +3,7 @@
 mod blocking;
 mod keyspace;
 mod manual;
+mod names;
 mod random;
 mod ranks;
 mod raw_records;

@@ -1,16 +1,24 @@
 //! Commands on a range of a sorted set, given by rank, by score or by name.
+//!
+//! A range of names is one part of the score index if all scores are equal. Otherwise the whole index is read, and each name is
+//! compared. That agrees with Redis while scores and names have the same order. Beyond that, its result is undefined.
 
 use bytes::Bytes;
 
-use super::{Scored, decode_score, encode_score, index_span, index_subkey, members_reply, parse_index, remove, store};
+use super::{
+    NAME_OFFSET, Scored, decode_score, encode_score, index_span, index_subkey, members_reply, parse_index, remove, store,
+};
 use crate::Reply;
 use crate::collection::{after, at};
 use crate::commands::args::{SYNTAX, index_range, integer, is, parse_lenient_float};
 use crate::commands::members::save_removal;
 use crate::context::{Context, Outcome};
 use crate::layout::Direction::{self, Backward, Forward};
-use crate::layout::Span;
+use crate::layout::{FOLD_BYTES, Span};
 use crate::value::{Kind, Value};
+
+/// The size of the first page of a search by name. Later pages double.
+const NAMES_EXPECTED: usize = 128;
 
 /// What the bounds of a range mean.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -44,28 +52,76 @@ impl Range {
         })
     }
 
-    /// Returns the part of the score index in which a range of scores or names is.
-    fn span(&self, cx: &mut Context<'_>, zset: &Value) -> Outcome<Span> {
+    /// Returns the part of the score index that has exactly the members of a range of scores or names, if there is one.
+    fn span(&self, cx: &mut Context<'_>, zset: &Value) -> Outcome<Option<Span>> {
         let (min, max) = match self {
-            Range::Ranks(..) => return Ok(index_span()),
-            Range::Scores(span) => return Ok(span.clone()),
+            Range::Ranks(..) | Range::Names(NameBound::First, NameBound::Last) => return Ok(Some(index_span())),
+            Range::Scores(span) => return Ok(Some(span.clone())),
             Range::Names(min, max) => (min, max),
         };
-        // A range of names is defined only if all members have the same score.
-        let first = zset.first(cx, &index_span(), Forward)?;
-        let score = first.map_or(0.0, |(subkey, _)| decode_score(&subkey[1..]));
-        let [start, end] = [min, max].map(|bound| match bound {
-            NameBound::First => index_span().start,
-            NameBound::Before(name) => at(&index_subkey(score, name)),
-            NameBound::After(name) => after(&index_subkey(score, name)),
-            NameBound::Last => index_span().end,
-        });
-        Ok(Span::new(start, end))
+        let mut end_score = |direction| {
+            let entry = zset.first(cx, &index_span(), direction);
+            entry.map(|entry| entry.map_or(0.0, |(subkey, _)| decode_score(&subkey[1..])))
+        };
+        let score = end_score(Forward)?;
+        if end_score(Backward)? != score {
+            return Ok(None);
+        }
+        let bounds = min.position(score).zip(max.position(score));
+        Ok(bounds.map(|(start, end)| Span::new(start, end)))
+    }
+
+    /// Calls `visit` for each member of a range that has no [span](Range::span), until it returns false.
+    fn visit_names(
+        &self,
+        cx: &mut Context<'_>,
+        zset: &Value,
+        direction: Direction,
+        mut visit: impl FnMut(&mut Context<'_>, Scored) -> Outcome<bool>,
+    ) -> Outcome<()> {
+        let Range::Names(min, max) = self else {
+            unreachable!("any other range has a span");
+        };
+        zset.visit(cx, &index_span(), direction, NAMES_EXPECTED, |cx, entry| {
+            let member = parse_index(entry);
+            if min.precedes(&member.0) && !max.precedes(&member.0) {
+                visit(cx, member)
+            } else {
+                Ok(true)
+            }
+        })
+    }
+
+    /// Like [`Range::members`], for a range that has no span.
+    fn matching(
+        &self,
+        cx: &mut Context<'_>,
+        zset: &Value,
+        direction: Direction,
+        offset: i64,
+        count: i64,
+    ) -> Outcome<Vec<Scored>> {
+        let (mut members, mut skip, mut bytes) = (Vec::new(), offset, 0);
+        if offset >= 0 && count != 0 {
+            self.visit_names(cx, zset, direction, |cx, member| {
+                if skip > 0 {
+                    skip -= 1;
+                    return Ok(true);
+                }
+                bytes += NAME_OFFSET + member.0.len();
+                cx.check_reply_size(bytes)?;
+                members.push(member);
+                Ok(count < 0 || (members.len() as i64) < count)
+            })?;
+        }
+        Ok(members)
     }
 
     /// Returns the members in the range. `offset` and `count` do not apply to ranks.
     fn members(&self, cx: &mut Context<'_>, zset: &Value, direction: Direction, offset: i64, count: i64) -> Outcome<Vec<Scored>> {
-        let span = self.span(cx, zset)?;
+        let Some(span) = self.span(cx, zset)? else {
+            return self.matching(cx, zset, direction, offset, count);
+        };
         let entries = match *self {
             Range::Ranks(start, stop) => {
                 let ranks = index_range(start, stop, zset.len);
@@ -106,6 +162,26 @@ impl NameBound {
             _ => Err("ERR min or max not valid string range item".into()),
         }
     }
+
+    /// Returns the position in the score index among the members with `score`. Folded names are out of order, so they have none.
+    fn position(&self, score: f64) -> Option<Bytes> {
+        match self {
+            NameBound::First => Some(index_span().start),
+            NameBound::Before(name) | NameBound::After(name) if NAME_OFFSET + name.len() > FOLD_BYTES => None,
+            NameBound::Before(name) => Some(at(&index_subkey(score, name))),
+            NameBound::After(name) => Some(after(&index_subkey(score, name))),
+            NameBound::Last => Some(index_span().end),
+        }
+    }
+
+    fn precedes(&self, member: &Bytes) -> bool {
+        match self {
+            NameBound::First => true,
+            NameBound::Before(name) => name <= member,
+            NameBound::After(name) => name < member,
+            NameBound::Last => false,
+        }
+    }
 }
 
 /// Converts a bound such as `1.5` or `(1.5` to a position in the score index.
@@ -131,7 +207,14 @@ pub fn zrangestore(cx: &mut Context<'_>, args: &[Bytes]) -> Outcome {
 pub fn zcount(cx: &mut Context<'_>, args: &[Bytes], by: By) -> Outcome {
     let range = Range::parse(by, &args[2], &args[3])?;
     let zset = cx.open_or_new(&args[1], Kind::SortedSet)?;
-    let span = range.span(cx, &zset)?;
+    let Some(span) = range.span(cx, &zset)? else {
+        let mut count = 0_u64;
+        range.visit_names(cx, &zset, Forward, |_, _| {
+            count += 1;
+            Ok(true)
+        })?;
+        return Ok(Reply::count(count));
+    };
     let is_whole = span.start <= index_subkey(f64::NEG_INFINITY, &[]) && span.end >= score_bound(b"inf", true)?;
     Ok(Reply::count(if is_whole { zset.len } else { zset.count_scores(cx, &span)? }))
 }

@@ -22,6 +22,8 @@ pub struct Generator {
     clock: u64,
     /// The number of distinct members.
     members: u32,
+    /// The number of the event whose score was drawn last.
+    event: u32,
 }
 
 pub fn words(line: &str) -> Args {
@@ -35,6 +37,7 @@ impl Generator {
             focus: [seed as usize % GROUPS.len(), random.random_range(0..GROUPS.len())],
             members: [8, 40, 400][random.random_range(0..3)],
             clock: 1,
+            event: 0,
             random,
         }
     }
@@ -166,6 +169,11 @@ impl Generator {
             ),
             "FLOAT" => self.number(-10..30, "0.1|-2.5|1e3|1.0e-7|3.0|inf|-inf|+inf|1e308|123456789.123456789|.5"),
             "SCORE" => self.pick("||(") + &self.number(-12..32, "-inf|-inf|+inf|+inf|0.1|2.5"),
+            "EVENT_SCORE" => {
+                self.event = self.random.random_range(100..1000);
+                (self.event / 30).to_string()
+            }
+            "EVENT" => format!("m{}", self.event),
             "NAME" => self.pick("-|+|[m1|(m1|[m3|(m25|[m7|[|(|[z|m"),
             "INDEX" => self.number(-6..8, "-1|-1|0|100|-100|30|-30|1000"),
             "COUNT" => self.number(0..6, "10|40|150"),

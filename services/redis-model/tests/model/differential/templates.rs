@@ -154,7 +154,8 @@ const LISTS: &str = "lpush LIST {MEMBER}
     !brpoplpush LIST LIST TIMEOUT
     !blmpop TIMEOUT 2 LIST LIST left|right [count,COUNT]";
 
-// A range of names is defined only if all scores are equal, so those commands have a key of their own.
+// Redis finds a range of names only if the names are in order, so those commands have keys of their own. The scores of `k:names`
+// are equal, and those of `k:events` rise with the names.
 const SORTED_SETS: &str = "zadd ZSET {FLOAT,MEMBER}
     zadd ZSET [nx|xx] [gt|lt] [ch] [incr] FLOAT MEMBER [FLOAT,MEMBER]
     zincrby ZSET FLOAT MEMBER
@@ -190,12 +191,15 @@ const SORTED_SETS: &str = "zadd ZSET {FLOAT,MEMBER}
     !bzpopmax ZSET [ZSET] TIMEOUT
     !bzmpop TIMEOUT 1 ZSET min|max [count,COUNT]
     !zadd k:names {0,MEMBER}
-    !zrange k:names NAME NAME bylex [rev] [limit,INDEX,INDEX] [withscores]
-    !zrangebylex k:names NAME NAME [limit,INDEX,INDEX]
-    !zrevrangebylex k:names NAME NAME [limit,INDEX,INDEX]
-    !zlexcount k:names NAME NAME
-    !zremrangebylex k:names NAME NAME";
+    !zadd k:events {EVENT_SCORE,EVENT}
+    !zrange k:names|k:events NAME NAME bylex [rev] [limit,INDEX,INDEX] [withscores]
+    !zrangestore ZSET k:names|k:events NAME NAME bylex [rev] [limit,INDEX,INDEX]
+    !zrangebylex k:names|k:events NAME NAME [limit,INDEX,INDEX]
+    !zrevrangebylex k:names|k:events NAME NAME [limit,INDEX,INDEX]
+    !zlexcount k:names|k:events NAME NAME
+    !zremrangebylex k:names|k:events NAME NAME";
 
+// What `~` removes depends on how a stream is stored, so it removes nothing here. `trimming` compares that.
 const STREAMS: &str = "xadd STREAM NEW MEMBER VALUE
     xadd STREAM NEW {MEMBER,VALUE}
     xadd STREAM [nomkstream] [maxlen,=,COUNT] NEW|ID MEMBER VALUE
