@@ -73,7 +73,15 @@ impl IntoResponse for Error {
 /// Keeps one HTTP/2 connection per node.
 pub struct Client {
     dialer: Dialer,
-    channels: Mutex<BTreeMap<String, Channel>>,
+    channels: Mutex<BTreeMap<String, Channels>>,
+}
+
+#[derive(Default)]
+struct Channels {
+    /// The next request uses it, or else connects.
+    next: Option<Channel>,
+    /// The one of the latest response. It may be the only way left to learn that a node's certificates are wrong.
+    last_working: Option<Channel>,
 }
 
 impl Client {
@@ -176,15 +184,17 @@ impl Client {
     }
 
     async fn call(&self, method: Method, address: &str, path: &str, timeout: Duration) -> Result<Bytes, Error> {
-        let reason = match tokio::time::timeout(timeout, self.exchange(method, address, path)).await {
+        let (reason, is_tls_error) = match tokio::time::timeout(timeout, self.exchange(method, address, path)).await {
             Ok(Ok((StatusCode::OK, body))) => return Ok(body),
             Ok(Ok((status, body))) if body.is_empty() => return Err(Error::new(status, status)),
             Ok(Ok((status, body))) => return Err(Error::new(status, String::from_utf8_lossy(&body).trim())),
-            Ok(Err(error)) => root_cause(&*error),
-            Err(_) => format!("{TIMED_OUT} {timeout:?}"),
+            Ok(Err(error)) => (root_cause(&*error), tls::explain_error(&*error).is_some()),
+            Err(_) => (format!("{TIMED_OUT} {timeout:?}"), false),
         };
-        // The connection may be half-open.
-        self.channels.lock().remove(address);
+        // The connection may be half-open, so the next request opens another. If that one is rejected, the node had only stalled.
+        if let Some(channels) = self.channels.lock().get_mut(address) {
+            channels.next = channels.last_working.clone().filter(|_| is_tls_error);
+        }
         let address = address.to_owned();
         Err(Error::Unreachable { address, reason })
     }
@@ -197,9 +207,20 @@ impl Client {
     async fn exchange(&self, method: Method, address: &str, path: &str) -> Result<(StatusCode, Bytes), axum::BoxError> {
         let endpoint = self.dialer.endpoint(address)?.connect_timeout(TIMEOUT);
         let connect = || self.dialer.connect_lazy(endpoint);
-        let channel = self.channels.lock().entry(address.to_owned()).or_insert_with(connect).clone();
+        let channel = {
+            let mut channels = self.channels.lock();
+            channels
+                .entry(address.to_owned())
+                .or_default()
+                .next
+                .get_or_insert_with(connect)
+                .clone()
+        };
         let request = Request::builder().method(method).uri(path).body(tonic::body::Body::empty())?;
-        let (head, body) = channel.oneshot(request).await?.into_parts();
+        let (head, body) = channel.clone().oneshot(request).await?.into_parts();
+        if let Some(channels) = self.channels.lock().get_mut(address) {
+            channels.last_working = Some(channel);
+        }
         Ok((head.status, to_bytes(Body::new(body), RESPONSE_BYTES_MAX).await?))
     }
 }

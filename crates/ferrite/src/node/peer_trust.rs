@@ -12,7 +12,7 @@ const PROBES_MAX: usize = 4;
 
 /// Returns an error that names the files if most of the nodes that respond have certificates that do not fit them.
 pub(super) async fn mismatch(dialer: &Dialer, others: &[String], files: &SecurityConfig) -> Option<String> {
-    let handshakes = join_all(others.iter().take(PROBES_MAX).map(|address| dialer.probe(address))).await;
+    let handshakes = join_all(others.iter().take(PROBES_MAX).map(|address| probe(dialer, address))).await;
     let (index, reason) = majority_rejection(&handshakes)?;
     Some(format!(
         "{} and {} do not fit the other nodes; a new connection to {} fails: {reason}",
@@ -20,6 +20,14 @@ pub(super) async fn mismatch(dialer: &Dialer, others: &[String], files: &Securit
         files.cert_path.display(),
         others[index]
     ))
+}
+
+/// Tries twice. If a node lost its vote by stalling, one with wrong files could be the majority, and this node would get the blame.
+async fn probe(dialer: &Dialer, address: &str) -> Handshake {
+    match dialer.probe(address).await {
+        Handshake::Unknown => dialer.probe(address).await,
+        known => known,
+    }
 }
 
 /// Returns the first rejection and its index, if more handshakes were rejected than accepted.

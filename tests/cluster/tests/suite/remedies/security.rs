@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use dashboard::Condition::{self, *};
 use rustix::process::Signal;
+use serde_json::Value;
 use tls::authority::{Authority, Files};
 
 use super::{Outcome, Site};
@@ -15,6 +16,7 @@ cases! {
     long certificate_expired: CertificateExpired;
     long files_invalid: FilesInvalid;
     quick files_of_another_cluster: FilesInvalid;
+    long files_of_another_cluster_on_a_stalled_node: FilesInvalid;
     long ca_expiring: CaExpiring;
     long ca_expired: CaExpired;
     long node_unencrypted_and_master_key_lost: NodeUnencrypted, MasterKeyLost;
@@ -28,24 +30,28 @@ const REPORTED_WITHIN: Duration = Duration::from_secs(45);
 
 /// Starts nodes with TLS. Returns the files of the third node, and those that the others share with `ferrite ctl`.
 fn secure_site(authority: &Authority) -> (Site, [Files; 2]) {
-    let flags = |files: &Files| {
-        let [ca, cert, key] = [&files.ca, &files.cert, &files.key].map(|file| file.display());
-        format!("--ca-path {ca} --cert-path {cert} --key-path {key}")
-    };
-    let mut site = Site::stopped("", |launch, dir| {
-        launch
-            .args
-            .extend(flags(&Files::new(dir, "shared")).split(' ').map(String::from))
-    });
+    secure_site_with_ca(authority, "shared")
+}
+
+/// The third node uses the CA file of the files named `third_ca`.
+fn secure_site_with_ca(authority: &Authority, third_ca: &str) -> (Site, [Files; 2]) {
+    let mut site = Site::stopped("", |launch, dir| launch.args.extend(flags(&Files::new(dir, "shared"))));
     let all = ["third", "shared"].map(|name| Files::new(site.dir(), name));
     for files in &all {
         files.write(&[authority], &authority.issue("node")).expect("write the files");
     }
+    let ca = Files::new(site.dir(), third_ca).ca;
+    site.cluster.nodes[2].set_flag("--ca-path", &ca);
     site.cluster.nodes[2].set_flag("--cert-path", &all[0].cert);
     site.cluster.nodes[2].set_flag("--key-path", &all[0].key);
     site.boot();
     site.timeout = REPORTED_WITHIN;
     (site, all)
+}
+
+fn flags(files: &Files) -> [String; 6] {
+    let [ca, cert, key] = [&files.ca, &files.cert, &files.key].map(|file| file.to_str().expect("UTF-8"));
+    ["--ca-path", ca, "--cert-path", cert, "--key-path", key].map(String::from)
 }
 
 fn certificate_expiring() -> Outcome {
@@ -93,33 +99,60 @@ fn files_invalid() -> Outcome {
 }
 
 fn files_of_another_cluster() -> Outcome {
+    swap_files(|_| {})
+}
+
+/// The collectors' requests time out, and the node rejects their new connections.
+fn files_of_another_cluster_on_a_stalled_node() -> Outcome {
+    swap_files(|site| {
+        site.cluster.nodes[2].pause();
+        site.must_report(PdMemberDown, "");
+        site.cluster.nodes[2].resume();
+    })
+}
+
+fn swap_files(after_swap: impl Fn(&mut Site)) -> Outcome {
     let (ours, other) = (Authority::new("ca"), Authority::new("other"));
-    let (mut site, [third, _]) = secure_site(&ours);
-    site.cluster.nodes[2].set_flag("--ca-path", &third.ca);
-    site.restart(2, &[]);
+    let (mut site, [third, shared]) = secure_site_with_ca(&ours, "third");
     let address = site.cluster.nodes[2].pd_addr.to_string();
     let safe_to_stop = ["safe-to-stop", &address];
+    wait_for_collectors(&mut site, &shared);
     // The node rejects the others in the first case, and only they reject it in the second.
-    for trusted in [&[&other][..], &[&other, &ours]] {
-        // A collector without an open connection, as just after the restart, reports it as down or cut off instead.
-        let reason = (0..5).find_map(|_| {
-            site.retry(&safe_to_stop);
-            site.must_be_healthy();
-            third.write(trusted, &other.issue("node")).expect("write the files");
-            let reason = site.until("the status reports the node", |site| {
-                let reason = site.reason(FilesInvalid, "put the previous one back");
-                (reason.is_some() || site.reason(StoreDown, "").or_else(|| site.reason(LinkBroken, "")).is_some())
-                    .then_some(reason)
-            });
-            assert!(reason.is_none() || !site.cluster.ctl(&safe_to_stop).status.success());
-            third.write(&[&ours], &ours.issue("node")).expect("write the files");
-            reason
+    for (trusted, cause) in [(&[&other][..], "the given CA"), (&[&other, &ours], "the server's CA")] {
+        // `safe-to-stop` needs a connection to PD's leader.
+        site.retry(&["member", "transfer-leader", "pd-1"]);
+        site.retry(&safe_to_stop);
+        site.must_be_healthy();
+        third.write(trusted, &other.issue("node")).expect("write the files");
+        after_swap(&mut site);
+        // The files are replaced one at a time, so the node may first report that they do not fit each other.
+        let reason = site.until("the status reports the rejected connections", |site| {
+            let reason = site.reason(FilesInvalid, "put the previous one back")?;
+            (reason.message.contains("do not fit the other nodes") && reason.message.contains(cause)).then_some(reason)
         });
-        let reason = reason.expect("the status names the files");
         assert!(reason.message.contains("third.pem"), "{reason:?}");
         assert_eq!(reason.nodes.len(), 1, "{reason:?}");
+        let output = site.cluster.ctl(&safe_to_stop);
+        assert!(!output.status.success(), "{output:?}");
+        third.write(&[&ours], &ours.issue("node")).expect("write the files");
     }
     site.finish()
+}
+
+/// Waits until the first two collectors have polled every node. A node that rejects new connections can report that only on an
+/// open one, and a healthy status does not imply one, because it tolerates a failed poll.
+fn wait_for_collectors(site: &mut Site, files: &Files) {
+    let has_polled_all = |collector| {
+        let (_, body) = test_cluster::get(collector, "/dashboard/api/overview", &flags(files))?;
+        let overview: Value = serde_json::from_str(&body).ok()?;
+        let nodes = overview["stores"].as_array()?.iter().chain(overview["members"].as_array()?);
+        (nodes.filter(|node| node["process"].is_object()).count() == 6).then_some(())
+    };
+    site.until("the collectors have polled every node", |site| {
+        site.cluster.nodes[..2]
+            .iter()
+            .try_for_each(|node| has_polled_all(node.pd_addr))
+    });
 }
 
 fn ca_expiring() -> Outcome {
