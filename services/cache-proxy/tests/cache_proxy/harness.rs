@@ -7,7 +7,6 @@ use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::Duration;
 
-use base::MonoTime;
 use cache_proxy::resp::reply::{Found, ReplyScanner, Value};
 use cache_proxy::resp::write;
 
@@ -53,13 +52,10 @@ pub fn free_port() -> u16 {
 }
 
 /// Waits up to 40 seconds for `done` to hold.
-#[allow(clippy::disallowed_methods)] // polls other processes, which send no notification
-pub fn eventually(what: &str, mut done: impl FnMut() -> bool) {
-    let deadline = MonoTime::now() + Duration::from_secs(40);
-    while !done() {
-        assert!(MonoTime::now() < deadline, "timed out waiting until: {what}");
-        std::thread::sleep(Duration::from_millis(20));
-    }
+pub fn eventually(what: &str, done: impl FnMut() -> bool) {
+    testkit::Wait::up_to(Duration::from_secs(40))
+        .every_ms(20)
+        .must_hold(what, done);
 }
 
 pub struct Server {

@@ -395,14 +395,7 @@ async fn everything_killed_at_once() {
 
 /// Returns the regions that PD knows, as `ferrite ctl` prints them.
 fn regions(cluster: &Cluster) -> Vec<serde_json::Value> {
-    let mut command = std::process::Command::new(test_cluster::ferrite());
-    command.args(["ctl", "--pd-addr", &cluster.endpoints()[0], "region", "--json"]);
-    let reported = command.output().expect("the binary runs");
-    let reported = String::from_utf8(reported.stdout).expect("text");
-    reported
-        .lines()
-        .map(|line| serde_json::from_str(line).expect("JSON"))
-        .collect()
+    cluster.ctl_json(&["region"])
 }
 
 /// Regions split by size while clients write and stores are killed. No data is lost, and a manual split works.
@@ -442,22 +435,7 @@ async fn regions_split_while_stores_are_killed() {
         assert!(MonoTime::now() < deadline, "regions did not split:\n{}", cluster.logs());
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
-    let mut command = std::process::Command::new(test_cluster::ferrite());
-    command.args([
-        "ctl",
-        "--pd-addr",
-        &cluster.endpoints()[0],
-        "region",
-        "--split-at",
-        "record-00000042x",
-    ]);
-    let reported = command.output().expect("the binary runs");
-    assert!(
-        reported.status.success(),
-        "{}\n{}",
-        String::from_utf8_lossy(&reported.stderr),
-        cluster.logs()
-    );
+    cluster.must_ctl(&["region", "--split-at", "record-00000042x"]);
     assert!(regions(&cluster).iter().any(|region| region["start"] == "record-00000042x"));
     // Read with a new client, and with one whose region cache is stale.
     for reader in [connect(&cluster).await, client] {
