@@ -14,22 +14,23 @@ const ID: Id<'_> = Id {
 };
 
 /// Returns a cache with a write-through tier in a directory. `options` are added to the tier's section.
-fn cache(dir: &Path, options: &str) -> Cache {
+async fn cache(dir: &Path, options: &str) -> Cache {
     let dir = dir.display();
     let text = format!(
         "[store]\ndata-dir = \"{dir}/data\"\n[upstream]\nurl = \"file://{dir}/tier\"\nmode = \"write-through\"\n{options}"
     );
     let config: Config = toml::from_str(&text).expect("a configuration");
     let store = Store::open(config.store.to_store(config.server.memory_max)).expect("opens");
-    let started = Tiers::start(&config, &store, &CancellationToken::new()).now_or_never();
-    let tiers = started.expect("waits only for a cluster").expect("starts");
+    let tiers = Tiers::start(&config, &store, &CancellationToken::new())
+        .await
+        .expect("starts");
     Cache::new(store, tiers, &config)
 }
 
 #[tokio::test]
 async fn blob_reaches_the_tiers_after_a_disconnect() {
     let dir = tempfile::tempdir().expect("a folder");
-    let cache = cache(dir.path(), "");
+    let cache = cache(dir.path(), "").await;
     let put = cache.put(ID, Bytes::from_static(b"x"), Coding::Identity);
     assert!(put.now_or_never().is_none(), "waits for the tier");
     wait_until_sent(&cache, &[ID], &dir.path().join("tier/named")).await;
@@ -50,7 +51,7 @@ async fn wait_until_sent(cache: &Cache, ids: &[Id<'_>], folder: &Path) {
 #[tokio::test]
 async fn used_content_is_resent_before_it_expires() {
     let dir = tempfile::tempdir().expect("a folder");
-    let (cache, tier) = (cache(dir.path(), "ttl = \"4s\"\n"), dir.path().join("tier"));
+    let (cache, tier) = (cache(dir.path(), "ttl = \"4s\"\n").await, dir.path().join("tier"));
     let content = Id {
         key: Key::sha256(b"x"),
         content: Content::Sha256,
@@ -60,7 +61,9 @@ async fn used_content_is_resent_before_it_expires() {
         let put = cache.put(id, Bytes::from_static(b"x"), Coding::Identity).await;
         assert_eq!(put.expect("is stored"), 1);
     }
-    std::fs::remove_dir_all(&tier).expect("was sent");
+    for folder in ["cas", "named"] {
+        std::fs::remove_dir_all(tier.join(folder)).expect("was sent");
+    }
     wait_until_sent(&cache, &[ID, content], &tier.join("cas")).await;
     assert_eq!(cache.tiers.drain(Duration::from_secs(60)).await, 0);
     assert!(!tier.join("named").exists());
@@ -79,7 +82,7 @@ fn noise() -> (Vec<u8>, Bytes) {
 #[tokio::test]
 async fn slow_compressed_uploads_do_not_block_others() {
     let dir = tempfile::tempdir().expect("a folder");
-    let cache = cache(dir.path(), "");
+    let cache = cache(dir.path(), "").await;
     let (content, compressed) = noise();
     let (start, rest) = (compressed.slice(..2 * BATCH), compressed.slice(2 * BATCH..));
     let mut slow = Vec::new();
@@ -111,7 +114,7 @@ fn spooled_upload_yields_between_pieces() {
         .build();
     runtime.expect("starts").block_on(async {
         let dir = tempfile::tempdir().expect("a folder");
-        let cache = cache(dir.path(), "");
+        let cache = cache(dir.path(), "").await;
         let _all = cache.decoders.try_acquire_many(DECODERS as u32).expect("are free");
         let mut incoming = cache.upload(ID, None, Coding::Zstd).expect("begins");
         let (_, compressed) = noise();
@@ -130,7 +133,7 @@ fn spooled_upload_yields_between_pieces() {
 #[tokio::test]
 async fn invalid_upload_is_rejected_before_spooling() {
     let dir = tempfile::tempdir().expect("a folder");
-    let cache = cache(dir.path(), "");
+    let cache = cache(dir.path(), "").await;
     let _all = cache.decoders.try_acquire_many(DECODERS as u32).expect("are free");
     let (content, compressed) = noise();
     let mut incoming = cache.upload(ID, None, Coding::Zstd).expect("begins");
@@ -147,7 +150,10 @@ async fn invalid_upload_is_rejected_before_spooling() {
 #[tokio::test]
 async fn empty_pieces_are_not_buffered() {
     let dir = tempfile::tempdir().expect("a folder");
-    let mut incoming = cache(dir.path(), "").upload(ID, None, Coding::Identity).expect("begins");
+    let mut incoming = cache(dir.path(), "")
+        .await
+        .upload(ID, None, Coding::Identity)
+        .expect("begins");
     for _ in 0..10 {
         incoming.write(Bytes::new()).await.expect("takes it");
     }

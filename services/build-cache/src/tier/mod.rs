@@ -45,6 +45,8 @@ use reads::Flights;
 /// How long a request for a named entry waits for the tiers to answer. sccache reads and writes one while it starts, and fails
 /// the build if that takes 10 s.
 const ANSWER_MAX: Duration = Duration::from_secs(4);
+/// How long the start waits for a tier's directory, which may hang.
+const START_CHECK_MAX: Duration = Duration::from_secs(1);
 
 /// Identifies a blob.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -215,6 +217,10 @@ pub trait Tier: Send + Sync {
     async fn abandon(&self, _id: Id<'_>) -> Result<(), Error> {
         Ok(())
     }
+    /// Fails if a miss proves nothing, because the tier may be on a share that is not mounted.
+    async fn check_present(&self) -> Result<(), Error> {
+        Ok(())
+    }
     /// Raises the recorded time of a purge to the present.
     async fn record_purge(&self, what: Purge<'_>) -> Result<(), Error>;
     /// Returns the time of the latest recorded purge that covers a blob.
@@ -340,7 +346,7 @@ impl Tiers {
             tiers.push((tier, limits));
         }
         if !config.upstream.url.is_empty() {
-            let tier = Arc::new(Objects::new(&config.upstream)?);
+            let tier = Arc::new(Objects::new(&config.upstream)?.with_mount_check(folder.join("objects.directory")));
             tiers.push((tier, config.upstream.limits()));
         }
         if let Some(log) = &purge_log {
@@ -352,6 +358,10 @@ impl Tiers {
             // Only a cluster precedes another tier.
             let cluster = lanes.first().cloned();
             lanes.push(Lane::start(tier, limits, cluster, store.clone(), &folder, stop)?);
+        }
+        for lane in &lanes {
+            // A server that has seen a directory notices when its share is unmounted.
+            let _checked_again_later = tokio::time::timeout(START_CHECK_MAX, lane.check_present()).await;
         }
         let tiers = Arc::new(Tiers {
             lanes,

@@ -4,8 +4,10 @@
 //! `PREFIX/named/<hash of the instance>/ab/<hex>`. The time of a purge is in `PREFIX/purged/key/<hex>` or
 //! `PREFIX/purged/instance/<hash of the instance>`.
 
+mod directory;
 mod progress;
 
+use std::path::PathBuf;
 use std::sync::{Arc, Once};
 use std::time::Duration;
 
@@ -25,6 +27,7 @@ use object_store::{
 use tokio::runtime::Handle;
 use url::{Position, Url};
 
+use self::directory::{Directory, Require};
 use self::progress::Patience;
 use super::purge::{begin_send, purge_record, purge_time};
 use super::{Body, Error, Found, Head, Id, Purge, Terms, Tier, Ttl, instance_hash};
@@ -53,6 +56,8 @@ pub struct Objects {
     patience: Patience,
     /// Completed once the bucket has denied a read.
     denial_logged: Once,
+    /// `None` for any other kind of store.
+    directory: Option<Arc<Directory>>,
 }
 
 impl Objects {
@@ -72,7 +77,23 @@ impl Objects {
             ttl: Ttl(config.ttl.0),
             patience: Patience(config.timeout.0),
             denial_logged: Once::new(),
+            directory: None,
         })
+    }
+
+    /// Makes a tier in a directory fail while its share is not mounted. The local file `record` keeps what that needs.
+    pub(super) fn with_mount_check(mut self, record: PathBuf) -> Objects {
+        if self.location.starts_with("file:") {
+            self.directory = Some(Directory::new(format!("/{}", self.prefix).into(), record));
+        }
+        self
+    }
+
+    async fn check_directory(&self, require: Require) -> Result<(), Error> {
+        match &self.directory {
+            Some(directory) => self.patience.request(directory.check(require)).await,
+            None => Ok(()),
+        }
     }
 
     fn folder(&self, content: Content, instance: &str) -> Path {
@@ -219,22 +240,29 @@ impl Tier for Objects {
         let start = Ok(Bytes::copy_from_slice(&head.encode()));
         let body = futures::stream::iter([start]).chain(body).boxed();
         if head.stored > PART as u64 {
-            return match self.patience.request(self.store.put_multipart(&path)).await {
+            match self.patience.request(self.store.put_multipart(&path)).await {
                 Ok(upload) => send_in_parts(upload, body, self.patience).await,
                 // Plain HTTP servers do not support multipart uploads.
                 Err(Error::Object(object_store::Error::NotImplemented { .. } | object_store::Error::NotSupported { .. })) => {
                     Err(Error::TooLarge)
                 }
                 Err(error) => Err(error),
-            };
-        }
-        let parts: Vec<Bytes> = body.try_collect().await?;
-        let mode = if keeps_existing && stored.is_none() {
-            PutMode::Create
+            }?;
         } else {
-            PutMode::Overwrite
-        };
-        self.write(&path, parts.into_iter().collect(), mode).await
+            let parts: Vec<Bytes> = body.try_collect().await?;
+            let mode = if keeps_existing && stored.is_none() {
+                PutMode::Create
+            } else {
+                PutMode::Overwrite
+            };
+            self.write(&path, parts.into_iter().collect(), mode).await?;
+        }
+        // This also remembers a directory that the send has created.
+        self.check_directory(Require::Present).await
+    }
+
+    async fn check_present(&self) -> Result<(), Error> {
+        self.check_directory(Require::Present).await
     }
 
     async fn record_purge(&self, what: Purge<'_>) -> Result<(), Error> {
@@ -242,6 +270,7 @@ impl Tier for Objects {
         for _ in 0..RECORD_ATTEMPTS_MAX {
             // Without the condition, a write that arrives late would lower the time.
             let (recorded_ms, mode) = self.read_purge(what).await?;
+            self.check_present().await?;
             if recorded_ms >= Some(now_ms) {
                 return Ok(());
             }
@@ -255,11 +284,10 @@ impl Tier for Objects {
 
     async fn purged_ms(&self, id: Id<'_>) -> Result<Option<u64>, Error> {
         let reads: Vec<_> = Purge::covering(id).map(|what| self.read_purge(what)).collect();
-        Ok(futures::future::try_join_all(reads)
-            .await?
-            .into_iter()
-            .filter_map(|(time_ms, _)| time_ms)
-            .max())
+        let records = futures::future::try_join_all(reads).await?;
+        // Every read and send passes here. The records of a share that is not mounted only seem to be absent.
+        self.check_directory(Require::NotLost).await?;
+        Ok(records.into_iter().filter_map(|(time_ms, _)| time_ms).max())
     }
 
     async fn remove(&self, id: Id<'_>) -> Result<bool, Error> {

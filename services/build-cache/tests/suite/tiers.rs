@@ -5,6 +5,7 @@ mod bucket;
 mod model;
 mod removal;
 mod s3;
+mod share;
 mod slow;
 
 use std::net::TcpListener;

@@ -32,9 +32,16 @@ impl Lane {
     /// Returns false if the tier is known to return nothing that a purge covers.
     pub(in crate::tier) async fn may_have(&self, what: Purge<'_>) -> Result<bool, Error> {
         match what {
-            Purge::Blob(id) => Ok(self.with_timeout(0, self.tier.get(id)).await?.is_some()),
+            Purge::Blob(id) => {
+                let found = self.with_timeout(0, self.tier.get(id)).await?;
+                self.check_present().await.map(|()| found.is_some())
+            }
             Purge::Instance(_) => Ok(true),
         }
+    }
+
+    pub(in crate::tier) async fn check_present(&self) -> Result<(), Error> {
+        self.with_timeout(0, self.tier.check_present()).await
     }
 
     /// Returns true if [`Lane::cluster`] has recorded a purge of a blob since it was received. It is false during an outage of
