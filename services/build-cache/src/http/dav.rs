@@ -32,7 +32,7 @@ impl Service {
                 Ok(response)
             }
             ("GET" | "HEAD", TargetKind::Folder) => Ok(status(StatusCode::OK)),
-            ("DELETE", TargetKind::Folder) => Ok(status(StatusCode::NO_CONTENT)),
+            // This includes the deletion of a directory. Names are hashed, so its files cannot be found.
             _ => Ok(status(StatusCode::METHOD_NOT_ALLOWED)),
         }
     }

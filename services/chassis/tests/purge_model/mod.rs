@@ -46,6 +46,8 @@ pub trait Service: Clone + Send + 'static {
     fn purge_other(&self, server: &Addrs, number: u64) -> bool;
     /// Like [`Service::purge`], but lets one server find out by itself that the name is gone. Returns true if it has.
     fn withdraw(&self, server: &Addrs, name: usize, next_version: u64) -> bool;
+    /// Is called before a server starts with an empty disk.
+    fn before_new_disk(&self) {}
     /// Makes the tier or the origin fail or delay, or ends that with `None`.
     fn disturb(&self, choice: Option<u64>);
 }
@@ -237,6 +239,7 @@ impl<S: Service> Run<S> {
         );
         self.servers[at].stop(is_graceful);
         if is_replaced {
+            self.service.before_new_disk();
             self.servers[at].empty_disk();
             self.floors[at] = self.shared_floors.iter().map(|(floor, _)| *floor).collect();
         }

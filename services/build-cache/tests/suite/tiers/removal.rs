@@ -2,9 +2,11 @@
 
 use std::fs;
 
+use build_cache::proto::reapi::action_cache_client::ActionCacheClient;
+use build_cache::proto::reapi::{GetActionResultRequest, UpdateActionResultRequest};
 use test_cluster::Cluster;
 
-use crate::common::wait_until;
+use crate::common::{digest, fresh, wait_until};
 use crate::tiers::{Site, cluster_tier, files, folder, tier_stat};
 
 /// Makes the tier fail, by putting a file in the place of its directory.
@@ -92,7 +94,7 @@ fn an_nx_upload_during_an_outage_yields_to_the_first() {
 
 #[test]
 fn the_purge_of_an_instance_holds_in_an_upstream_cache() {
-    let (_dir, central) = crate::common::fresh("");
+    let (_dir, central) = fresh("");
     let site = Site::new(|_| format!("[upstream]\nurl = \"{}/dav/shared\"\n", central.url()));
     let office = site.server("office");
     assert_eq!(office.status("PUT", "/ci/main/cache/00", b"bad"), 200);
@@ -112,4 +114,61 @@ fn a_purge_fails_without_its_team_or_while_a_read_only_tier_has_the_entry() {
     assert_eq!(writer.status("DELETE", "/admin/key/v8/artifacts/ab", b""), 400);
     let statuses = [&reader, &writer, &reader].map(|server| server.status("DELETE", "/admin/key/v8/artifacts/ab?slug=team", b""));
     assert_eq!(statuses, [409, 200, 200]);
+}
+
+#[test]
+fn the_purge_of_a_directory_or_a_url_fails_and_that_of_a_file_can_be_repeated() {
+    let (_dir, server) = fresh("access.anonymous = 'admin'");
+    let delete = |path: &str| server.status("DELETE", path, b"");
+    for path in [
+        "/ci/maven/v1.1/org.example/app.core/00cc/buildinfo.xml".to_owned(),
+        format!("/ci/dav/a/b/c/{:064}", 1),
+        format!("/ci/ccache/ab/{:031}", 1),
+    ] {
+        assert_eq!(server.status("PUT", &path, b"bad") / 100, 2);
+        for (end, _) in path.match_indices('/').skip(1) {
+            for wrong in [&path[..end], &path[..=end]] {
+                assert_eq!(
+                    [delete(wrong) / 100, delete(&format!("/admin/key{wrong}")) / 100],
+                    [4; 2],
+                    "{wrong}"
+                );
+            }
+        }
+        assert_eq!(delete(&format!("/admin/key/{}{path}", server.url())), 400);
+        for wrong in ["ci/cache/", "ci/maven", &format!("{}/ci", server.url())] {
+            assert_eq!(delete(&format!("/admin/instance/{wrong}")), 400, "{wrong}");
+        }
+        assert_eq!([(); 2].map(|()| delete(&format!("/admin/key{path}"))), [200; 2], "{path}");
+        assert_eq!(server.status("GET", &path, b""), 404);
+    }
+    assert_eq!(server.status("PUT", "/cache/gradle/00", b"bad"), 200);
+    assert_eq!([(); 2].map(|()| delete("/admin/instance/cache")), [200; 2]);
+}
+
+#[tokio::test]
+async fn a_purge_finds_the_instance_of_a_grpc_client_that_has_extra_slashes() {
+    let (_dir, server) = fresh("access.anonymous = 'admin'");
+    let (mut actions, action) = (ActionCacheClient::new(server.channel()), digest(b"action"));
+    for purge in [
+        "/admin/instance/ci/main".to_owned(),
+        format!("/admin/key/ci/main/ac/{}", action.hash),
+    ] {
+        let update = UpdateActionResultRequest {
+            instance_name: "/ci/main/".into(),
+            action_digest: Some(action.clone()),
+            action_result: Some(Default::default()),
+            ..Default::default()
+        };
+        let get = GetActionResultRequest {
+            instance_name: update.instance_name.clone(),
+            action_digest: Some(action.clone()),
+            ..Default::default()
+        };
+        actions.update_action_result(update).await.expect("stores");
+        actions.get_action_result(get.clone()).await.expect("is a hit");
+        assert_eq!(server.status("DELETE", &purge, b""), 200);
+        let miss = actions.get_action_result(get).await.expect_err(&purge);
+        assert_eq!(miss.code(), tonic::Code::NotFound);
+    }
 }
