@@ -14,6 +14,8 @@ use serde_json::{Value, json};
 const CALLERS: u64 = 8;
 /// Written last, to end the watch. No other event has this character, so it is found wherever the stream is cut.
 const END: char = '!';
+/// The operations whose requests depend on each other's responses.
+const AROUND_A_WRITE: [&str; 3] = ["turn", "token", "end-turn"];
 
 struct Connection<'a> {
     sender: SendRequest<String>,
@@ -60,8 +62,20 @@ impl<'a> Connection<'a> {
             for (operation, body) in requests(&format!("http/{caller}/"), round, &now["ts"]) {
                 self.call(operation, &body).await?;
             }
+            self.put_in_turn(&format!("http/{caller}/turn")).await?;
         }
         Ok(())
+    }
+
+    /// Writes as the Go client does after a conflict: in its turn, and with a commit token.
+    async fn put_in_turn(&mut self, key: &str) -> Result<()> {
+        let [turn, token, end_turn] = AROUND_A_WRITE;
+        let turn = self.call(turn, &json!({ "key": key })).await?;
+        let token = self.call(token, &json!({ "key": key })).await?;
+        self.call("put", &json!({ "key": key, "value": "v", "token": token["token"] }))
+            .await?;
+        let ended = self.call(end_turn, &json!({ "key": key, "ticket": turn["ticket"] })).await;
+        ended.map(drop)
     }
 
     async fn call(&mut self, operation: &str, body: &Value) -> Result<Value> {
@@ -122,6 +136,7 @@ mod tests {
             .filter_map(|line| line.strip_prefix("  /")?.strip_suffix(':'));
         let mut known = BTreeSet::from(requests("", 0, &Value::Null).map(|(operation, _)| operation));
         known.extend(["timestamp", "watch", "outcome"]);
+        known.extend(AROUND_A_WRITE);
         assert_eq!(BTreeSet::from_iter(described), known);
     }
 }
