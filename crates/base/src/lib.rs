@@ -1,5 +1,5 @@
 //! Types and utilities that all Ferrite crates share: ids, time, sizes, key encoding and ranges, rate limits, threads, shutdown,
-//! timers and tasks, logging and metrics.
+//! timers and tasks, durable files, logging and metrics.
 //!
 //! Invariants:
 //!
@@ -10,6 +10,7 @@
 pub mod apply;
 pub mod clock_map;
 pub mod codec;
+pub mod durable;
 pub mod expiry;
 mod file_lock;
 pub mod ids;

@@ -2,9 +2,11 @@
 
 use std::fs::File;
 use std::io::{self, Read, Write as _};
+use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
 
 use anyhow::{Context, Result};
+use base::durable;
 
 const BYTES_MAX: u64 = 4 << 20;
 
@@ -39,17 +41,11 @@ pub fn write(path: &Path, text: &str) -> Result<()> {
 pub fn write_with(path: &Path, text: &str, prepare: &dyn Fn(&File) -> io::Result<()>) -> Result<()> {
     let (dir, name) = path.parent().zip(path.file_name()).expect("the path includes a directory");
     // With a fixed name, a repetition removes the copy of a key that a killed command has left.
-    let next = format!(".{}.next", name.display());
-    let _usually_absent = std::fs::remove_file(dir.join(&next));
-    let replace = || -> io::Result<()> {
-        let mut file = tempfile::Builder::new().prefix(&next).rand_bytes(0).tempfile_in(dir)?;
-        file.as_file_mut().write_all(text.as_bytes())?;
-        prepare(file.as_file())?;
-        file.as_file().sync_all()?;
-        file.persist(path)?;
-        File::open(dir)?.sync_all()
-    };
-    replace().map_err(|error| failed("write", path, &error))
+    let next = dir.join(format!(".{}.next", name.display()));
+    let _usually_absent = std::fs::remove_file(&next);
+    let write = |file: &mut File| file.write_all(text.as_bytes()).and_then(|()| prepare(file));
+    durable::replace_with(path, &next, File::options().write(true).create_new(true).mode(0o600), write)
+        .map_err(|error| failed("write", path, &error.source))
 }
 
 /// Keeps only the text of `error`, because `ctl` takes an [`io::Error`] for one of its standard output.

@@ -7,12 +7,11 @@
 //! first connection after a restart, and survives the loss of PD's data.
 
 use std::collections::BTreeMap;
-use std::fs::{self, File};
-use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
+use std::{fs, io};
 
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
@@ -187,12 +186,8 @@ fn read(path: &Path) -> io::Result<Vec<Revocation>> {
 fn write(dir: &Path, revocations: Vec<Revocation>) -> io::Result<()> {
     let mut bytes = RevocationList { revocations }.encode_to_vec();
     bytes.extend(crc32fast::hash(&bytes).to_be_bytes());
-    let staged = dir.join(FILE).with_extension("next");
-    let mut file = File::create(&staged)?;
-    file.write_all(&bytes)?;
-    file.sync_all()?;
-    fs::rename(staged, dir.join(FILE))?;
-    File::open(dir)?.sync_all()
+    let path = dir.join(FILE);
+    Ok(base::durable::replace(&path, &path.with_extension("next"), &bytes)?)
 }
 
 #[cfg(test)]

@@ -9,7 +9,7 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use base::WallTime;
+use base::{WallTime, durable};
 use rcgen::{
     BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair, KeyUsagePurpose, SanType, date_time_ymd,
 };
@@ -223,20 +223,13 @@ const KEY_MODE: u32 = 0o600;
 /// Gives each path its text and mode atomically and durably. All files are written first, so a full disk changes none of them.
 fn replace(files: &[(&Path, &str, u32)]) -> io::Result<()> {
     for (path, text, mode) in files {
-        let mut options = std::fs::OpenOptions::new();
-        let mut file = options
-            .write(true)
-            .create(true)
-            .truncate(true)
-            .mode(*mode)
-            .open(staged(path))?;
-        file.write_all(text.as_bytes())?;
-        file.sync_all()?;
+        let write = |file: &mut std::fs::File| file.write_all(text.as_bytes());
+        durable::stage(&staged(path), durable::overwriting().mode(*mode), write)?;
     }
     files.iter().try_for_each(|(path, ..)| std::fs::rename(staged(path), path))?;
     let mut dirs = Vec::from_iter(files.iter().map(|(path, ..)| path.with_file_name(".")));
     dirs.dedup();
-    dirs.iter().try_for_each(|dir| std::fs::File::open(dir)?.sync_all())
+    dirs.iter().try_for_each(|dir| durable::sync_dir(dir))
 }
 
 fn staged(path: &Path) -> PathBuf {

@@ -10,6 +10,7 @@ use std::os::unix::fs::{FileExt, MetadataExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use base::durable::{self, Step};
 use parking_lot::Mutex;
 
 use crate::config::SyncMode;
@@ -304,19 +305,19 @@ impl Journal {
 
     /// Writes the snapshot of `generation` from `chunks` of records, and deletes the older generations.
     pub(crate) fn write_snapshot(&self, generation: u64, chunks: impl Iterator<Item = Vec<Record>>) -> Result<(), Error> {
-        let path = self.dir.join(format!("{generation}.tmp"));
-        let written = write_records(&path, chunks).map_err(Error::io("write the journal's snapshot"));
-        let bytes = match written {
-            Ok(bytes) => bytes,
-            Err(error) => {
-                let _gone = fs::remove_file(&path);
-                return Err(error);
-            }
-        };
-        // The caller has reserved this space, and releases its reservation afterwards.
-        self.usage.add(bytes);
-        fs::rename(&path, snap_path(&self.dir, generation)).map_err(Error::io("publish the journal's snapshot"))?;
-        sync_dir(&self.dir)?;
+        let (path, temporary) = (snap_path(&self.dir, generation), self.dir.join(format!("{generation}.tmp")));
+        let mut bytes = 0;
+        let write = |file: &mut File| write_records(file, chunks).map(|written| bytes = written);
+        let outcome = durable::replace_with(&path, &temporary, &durable::overwriting(), write);
+        if outcome.as_ref().err().is_none_or(|error| error.step == Step::SyncDir) {
+            // The caller has reserved this space, and releases its reservation afterwards.
+            self.usage.add(bytes);
+        }
+        outcome.map_err(|durable::Error { step, source }| match step {
+            Step::Create | Step::Write => Error::io("write the journal's snapshot")(source),
+            Step::Rename => Error::io("publish the journal's snapshot")(source),
+            Step::SyncDir => Error::io("sync a directory")(source),
+        })?;
         tracing::debug!(generation, bytes, "journal compacted");
         self.delete_before(generation)
     }
@@ -333,8 +334,7 @@ impl Journal {
     }
 }
 
-fn write_records(path: &Path, chunks: impl Iterator<Item = Vec<Record>>) -> io::Result<u64> {
-    let mut file = File::create(path)?;
+fn write_records(file: &mut File, chunks: impl Iterator<Item = Vec<Record>>) -> io::Result<u64> {
     let (mut len, mut count) = (0, 0);
     let mut write = |records: &[Record]| {
         let mut bytes = Vec::new();
@@ -347,7 +347,6 @@ fn write_records(path: &Path, chunks: impl Iterator<Item = Vec<Record>>) -> io::
         write(&records)?;
     }
     write(&[Record::End(count)])?;
-    file.sync_all()?;
     Ok(len)
 }
 
@@ -436,9 +435,7 @@ fn reopen(path: &Path) -> io::Result<(File, u64)> {
 
 /// Makes the entries of `dir` durable.
 pub(crate) fn sync_dir(dir: &Path) -> Result<(), Error> {
-    File::open(dir)
-        .and_then(|dir| dir.sync_all())
-        .map_err(Error::io("sync a directory"))
+    durable::sync_dir(dir).map_err(Error::io("sync a directory"))
 }
 
 #[cfg(test)]

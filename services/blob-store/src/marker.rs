@@ -5,6 +5,8 @@ use std::io::{self, Write as _};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
+use base::durable::{self, Step};
+
 use crate::Error;
 use crate::error::ignore_disk_full;
 use crate::journal::sync_dir;
@@ -59,26 +61,20 @@ pub(crate) fn write(dir: &Path, end: End) -> Result<(), Error> {
         };
     }
     let text = format!("{} {}\n", end.word(), system_of(dir).unwrap_or_default());
-    match replace(dir, &text).map_err(Error::io("write the shutdown marker")) {
-        Err(error) if error.is_full() => overwrite(dir, &text).map_err(Error::io("write the shutdown marker"))?,
-        other => other?,
+    let Err(failure) = durable::replace(&dir.join("marker"), &dir.join("marker.tmp"), text.as_bytes()) else {
+        return Ok(());
+    };
+    let error = Error::io("write the shutdown marker")(failure.source);
+    if !error.is_full() || failure.step == Step::SyncDir {
+        return Err(error);
     }
+    overwrite(dir, &text).map_err(Error::io("write the shutdown marker"))?;
     sync_dir(dir)
-}
-
-/// Replaces the marker atomically.
-fn replace(dir: &Path, text: &str) -> io::Result<()> {
-    let path = dir.join("marker.tmp");
-    let mut file = File::create(&path)?;
-    file.write_all(text.as_bytes())?;
-    file.sync_all()?;
-    fs::rename(&path, dir.join("marker"))
 }
 
 /// Overwrites the marker in place, which needs no free space on most file systems. If that fails too, the marker is left empty,
 /// which reads as [`End::Lost`].
 fn overwrite(dir: &Path, text: &str) -> io::Result<()> {
-    let _gone = fs::remove_file(dir.join("marker.tmp"));
     let mut file = File::options()
         .write(true)
         .create(true)

@@ -13,7 +13,7 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::sync::Arc;
 
-use base::WallTime;
+use base::{WallTime, durable};
 use zeroize::Zeroizing;
 
 use crate::cipher::{SECRET_BYTES, Secret};
@@ -69,16 +69,8 @@ pub fn write(dir: &Path, master: &MasterKey, keys: &[Arc<DataKey>]) -> Result<()
     copy.extend(crc32fast::hash(&copy).to_le_bytes());
 
     let (new, path) = (dir.join(NEW_FILE), dir.join(KEYS_FILE));
-    let replace = || {
-        // Opening can fail for lack of descriptors, which must not happen after the rename.
-        let dir = File::open(dir)?;
-        let mut file = (File::options().write(true).create(true).truncate(true).mode(0o600)).open(&new)?;
-        file.write_all(&copy.repeat(2))?;
-        file.sync_all()?;
-        fs::rename(&new, &path)?;
-        dir.sync_all()
-    };
-    replace().map_err(failed("write", &path))
+    let write = |file: &mut File| file.write_all(&copy.repeat(2));
+    durable::replace_with(&path, &new, durable::overwriting().mode(0o600), write).map_err(|e| failed("write", &path)(e.source))
 }
 
 pub fn delete(dir: &Path) -> Result<()> {
@@ -92,7 +84,7 @@ pub fn delete(dir: &Path) -> Result<()> {
 }
 
 pub fn sync_dir(dir: &Path) -> Result<()> {
-    File::open(dir).and_then(|dir| dir.sync_all()).map_err(failed("sync", dir))
+    durable::sync_dir(dir).map_err(failed("sync", dir))
 }
 
 /// Returns the sealed part of the copy at the start of `bytes`, if its checksum matches.

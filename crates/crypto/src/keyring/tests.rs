@@ -96,7 +96,7 @@ fn the_master_key_changes_online_or_at_a_start() {
         &record,
     );
     assert!(Keyring::check(dir.path(), &masters(3), true).is_err());
-    fs::remove_file(dir.path().join("KEYS.new")).unwrap();
+    assert!(!dir.path().join("KEYS.new").exists());
     Keyring::open(dir.path(), &MasterKeys::new(&config), true, NOW).unwrap();
     assert_opens(&Keyring::open(dir.path(), &masters(3), true, NOW).unwrap(), &record);
 }

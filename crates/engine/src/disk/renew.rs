@@ -1,8 +1,10 @@
 //! Makes a log file durable at startup, when its contents may exist only in the page cache.
 
-use std::fs::{self, File};
+use std::fs::File;
 use std::io::{self, Read, Write};
 use std::path::Path;
+
+use base::durable::{self, Step};
 
 use super::is_full;
 
@@ -20,35 +22,32 @@ const PART_BYTES: usize = 1 << 20;
 ///
 /// If the disk is too full for a copy, this syncs the old file and keeps it. A store that cannot start could not free any space.
 pub fn renew(path: &Path) -> io::Result<()> {
-    let temporary = path.with_extension(NEW);
-    match copy(path, &temporary).and_then(|()| fs::rename(&temporary, path)) {
-        Ok(()) => File::open(path.parent().expect("a file is in a directory"))?.sync_all(),
-        Err(error) => {
-            drop(fs::remove_file(&temporary));
-            if !is_full(&error) {
-                return Err(error);
-            }
+    let mut old = File::open(path)?;
+    match durable::replace_with(path, &path.with_extension(NEW), &durable::overwriting(), |new| {
+        copy(&mut old, new)
+    }) {
+        Err(error) if error.step != Step::SyncDir && is_full(&error.source) => {
             tracing::warn!(path = %path.display(), "disk is full: syncing the WAL in place");
-            File::open(path)?.sync_all()
+            old.sync_all()
         }
+        outcome => Ok(outcome?),
     }
 }
 
-fn copy(from: &Path, to: &Path) -> io::Result<()> {
-    let (mut old, mut new) = (File::open(from)?, File::create(to)?);
+fn copy(old: &mut File, new: &mut File) -> io::Result<()> {
     let mut part = vec![0; PART_BYTES];
     // Avoid `io::copy`, which on some file systems makes both files share their blocks.
     loop {
         match old.read(&mut part)? {
-            0 => break,
+            0 => return Ok(()),
             read => new.write_all(&part[..read])?,
         }
     }
-    new.sync_all()
 }
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
     use std::os::unix::fs::MetadataExt;
 
     use super::*;

@@ -31,9 +31,7 @@ impl Dir {
 
 /// Opens and syncs a directory during startup, when any error ends the attempt.
 pub fn sync_dir(dir: &Path) -> Result<()> {
-    File::open(dir)
-        .and_then(|dir| dir.sync_all())
-        .map_err(|e| fatal("sync directory", dir, e))
+    base::durable::sync_dir(dir).map_err(|e| fatal("sync directory", dir, e))
 }
 
 /// An error after which the contents of the files are unknown, even if its cause is a full disk.

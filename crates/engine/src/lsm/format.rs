@@ -2,9 +2,10 @@
 
 use std::fs::{self, File, TryLockError};
 use std::hash::{BuildHasher, Hasher};
-use std::io::{self, ErrorKind, Write};
+use std::io::{self, ErrorKind};
 use std::path::Path;
 
+use base::durable::{self, Step};
 use crypto::Key;
 
 use super::dir::{fatal, sync_dir};
@@ -189,15 +190,12 @@ pub(super) fn create_wal(disk: &Disk, dir: &Path) -> Result<u32> {
 
 /// Records the format atomically. The directory's other entries must be durable.
 pub(super) fn write_format(dir: &Path, format: &str, key: u32) -> Result<()> {
-    let io = |e| Error::from_io("write format", dir, e);
-    // Only an error before the rename may be transient.
-    let opened = File::open(dir).map_err(io)?;
-    let mut file = File::create(dir.join("FORMAT.new")).map_err(io)?;
-    file.write_all(format_line(format, key).as_bytes())
-        .and_then(|()| file.sync_all())
-        .map_err(io)?;
-    fs::rename(dir.join("FORMAT.new"), dir.join(FORMAT_FILE)).map_err(io)?;
-    opened.sync_all().map_err(|e| fatal("sync directory", dir, e))
+    let (path, line) = (dir.join(FORMAT_FILE), format_line(format, key));
+    durable::replace(&path, &dir.join("FORMAT.new"), line.as_bytes()).map_err(|error| match error.step {
+        // Only an error before the rename may be transient.
+        Step::Create | Step::Write | Step::Rename => Error::from_io("write format", dir, error.source),
+        Step::SyncDir => fatal("sync directory", dir, error.source),
+    })
 }
 
 #[cfg(test)]

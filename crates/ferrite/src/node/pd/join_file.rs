@@ -3,10 +3,10 @@
 //! The start script of tidb-operator passes its URLs to `--join`. Without the file, the script asks a discovery service, which
 //! responds only while PD runs. A cluster whose members had all stopped would then never start again.
 
-use std::fs::File;
-use std::io::Write as _;
+use std::io;
 use std::path::Path;
 
+use base::durable;
 use proto::ferrite_pd::Member;
 use tracing::warn;
 
@@ -17,13 +17,7 @@ pub async fn write(data_dir: &Path, members: &[Member]) {
     let entry = |member: &Member| Some(format!("{}={}", member.name, member.peer_urls.first()?));
     let text = members.iter().filter_map(entry).collect::<Vec<_>>().join(",");
     let (temporary, path) = (data_dir.join("join.tmp"), data_dir.join("join"));
-    let replace = move || {
-        let mut file = File::create(&temporary)?;
-        file.write_all(text.as_bytes())?;
-        file.sync_all()?;
-        std::fs::rename(temporary, &path)?;
-        Ok(File::open(path.with_file_name("."))?.sync_all()?)
-    };
+    let replace = move || Ok(durable::replace(&path, &temporary, text.as_bytes()).map_err(io::Error::from)?);
     if let Err(error) = blocking(replace).await {
         warn!(%error, "failed to write the join file");
     }

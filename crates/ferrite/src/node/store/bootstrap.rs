@@ -6,6 +6,7 @@
 use std::time::Duration;
 
 use anyhow::Context;
+use base::durable::sync_dir;
 use base::level::ClusterLevel;
 use base::{MonoTime, RegionId, StoreId, codec};
 use bytes::Bytes;
@@ -19,7 +20,7 @@ use raftstore::log::RaftLog;
 use raftstore::store;
 use tracing::info;
 
-use super::disk::{Disk, sync_dir};
+use super::disk::Disk;
 use crate::config::{ApiVersion, Config};
 use crate::node::blocking;
 

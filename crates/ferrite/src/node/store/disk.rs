@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::Context;
-use base::StoreId;
+use base::{StoreId, durable};
 use engine::Engine;
 use engine::staging::DirStaging;
 use kv_server::disk::disk_space::SpaceGuard;
@@ -114,10 +114,6 @@ impl Disk {
     }
 }
 
-pub fn sync_dir(dir: &Path) -> std::io::Result<()> {
-    std::fs::File::open(dir)?.sync_all()
-}
-
 /// Fails if the data has another API version, because it would be misread.
 pub fn check_api_version(dir: &Path, expected: ApiVersion) -> Result<(), Failure> {
     let path = dir.join(API_VERSION);
@@ -143,14 +139,8 @@ pub fn record_api_version(dir: &Path, version: ApiVersion) -> Result<(), Failure
     if path.exists() {
         return Ok(());
     }
-    let temporary = path.with_extension("tmp");
-    let write = || {
-        std::fs::write(&temporary, format!("{}\n", version.name()))?;
-        std::fs::File::open(&temporary)?.sync_all()?;
-        std::fs::rename(&temporary, &path)?;
-        sync_dir(dir)
-    };
-    write().map_err(|source| {
+    let line = format!("{}\n", version.name());
+    durable::replace(&path, &path.with_extension("tmp"), line.as_bytes()).map_err(|durable::Error { source, .. }| {
         Failure::DataDir(data_dir::Error::Dir {
             act: "write",
             path: path.clone(),

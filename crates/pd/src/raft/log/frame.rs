@@ -8,9 +8,11 @@
 //! Each write is one frame, and is synced before the next. A crash can therefore tear only the last frame, which is then short or
 //! has a sector of zeros. Any other checksum failure is corruption of durable data.
 
-use std::fs::{self, File, TryLockError};
-use std::io::{self, Write};
+use std::fs::{File, TryLockError};
+use std::io;
 use std::path::Path;
+
+use base::durable::{self, Step};
 
 use super::Error;
 
@@ -148,14 +150,12 @@ fn u32_at(bytes: &[u8], at: usize) -> u32 {
 /// Replaces a file durably and atomically.
 pub(super) fn write_new(dir: &Path, name: &str, bytes: &[u8]) -> Result<(), Error> {
     let (temporary, path) = (dir.join(format!("{name}.tmp")), dir.join(name));
-    let mut file = File::create(&temporary).map_err(io_error("create", &temporary))?;
-    if let Err(error) = file.write_all(bytes).and_then(|()| file.sync_all()) {
-        // The partial file would only occupy space.
-        drop(fs::remove_file(&temporary));
-        return Err(io_error("write", &temporary)(error));
-    }
-    fs::rename(&temporary, &path).map_err(io_error("replace", &path))?;
-    File::open(dir).and_then(|dir| dir.sync_all()).map_err(io_error("sync", dir))
+    durable::replace(&path, &temporary, bytes).map_err(|durable::Error { step, source }| match step {
+        Step::Create => io_error("create", &temporary)(source),
+        Step::Write => io_error("write", &temporary)(source),
+        Step::Rename => io_error("replace", &path)(source),
+        Step::SyncDir => io_error("sync", dir)(source),
+    })
 }
 
 pub(super) fn lock(path: &Path) -> Result<base::FileLock, Error> {

@@ -19,6 +19,7 @@ use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
+use base::durable;
 use prost::Message;
 use proto::ferrite_raft::RaftState;
 
@@ -121,16 +122,11 @@ fn is_copy(batch: &Batch<'_>, written: &BTreeMap<u64, Written>) -> bool {
 fn overwrite(dir: &Path, name: Name, parts: &[(u64, Vec<u8>)]) -> io::Result<()> {
     let path = dir.join(name.to_string());
     let temporary = path.with_extension(engine::disk::NEW);
-    let replace = || {
-        fs::copy(&path, &temporary)?;
-        let file = File::options().write(true).open(&temporary)?;
-        parts
-            .iter()
-            .try_for_each(|(offset, bytes)| file.write_all_at(bytes, *offset))?;
-        file.sync_all()?;
-        fs::rename(&temporary, &path)
+    let write = |file: &mut File| {
+        io::copy(&mut File::open(&path)?, file)?;
+        parts.iter().try_for_each(|(offset, bytes)| file.write_all_at(bytes, *offset))
     };
-    replace().inspect_err(|_| drop(fs::remove_file(&temporary)))
+    Ok(durable::replace_with(&path, &temporary, &durable::overwriting(), write)?)
 }
 
 impl Written {
