@@ -7,6 +7,7 @@ use std::process::Command;
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 
+use crate::scope::Scope;
 use crate::stage::{self, Outcome, Report};
 use crate::target::{Build, Target};
 use crate::workspace::{self, Profile};
@@ -20,8 +21,10 @@ const APPLE_CLIENTS: [&str; 4] = [
     "ferrite-client-java",
 ];
 const SERVER: &str = "ferrite-server";
+/// The capabilities that the POSIX path does not use. Their tests skip on it.
+const POSIX_SKIPS: &str = "linux-path,io-uring,page-eviction,nowait-reads";
 
-/// Test the Arm server under emulation, or type-check the clients for macOS.
+/// Test the Arm server under emulation, test the code for macOS on Linux, or type-check for macOS.
 #[derive(clap::Args)]
 pub struct Args {
     #[command(subcommand)]
@@ -36,8 +39,10 @@ enum Platform {
         #[arg(long)]
         ferrite: Option<PathBuf>,
     },
-    /// Run `cargo check` for Apple Silicon. The Rust, Python, Node and Java clients must pass, and the server must explain why not.
+    /// Run `cargo check` for Apple Silicon, on the server with its tests and on the Rust, Python, Node and Java clients.
     Apple,
+    /// Run CI's part of `cargo test` on the POSIX path, which macOS uses instead of Linux's system calls.
+    Posix,
 }
 
 pub fn run(args: &Args) -> Result<bool> {
@@ -46,8 +51,12 @@ pub fn run(args: &Args) -> Result<bool> {
         Platform::Arm { ferrite } => arm(&mut report, ferrite.as_deref())?,
         Platform::Apple => {
             system::ensure()?;
+            report.command("server and tests", apple_check(&[])?.args(["--all-targets", "--keep-going"]));
             report.command("clients", &mut apple_check(&APPLE_CLIENTS)?);
-            report.stage("the server's message", server_names_the_container);
+        }
+        Platform::Posix => {
+            system::ensure_with(&[("ps", "procps")])?;
+            report.stage("tests", || stage::run(&mut posix_tests()?));
         }
     }
     Ok(report.finish())
@@ -110,6 +119,7 @@ fn suite(package: &str) -> Result<Command> {
         .with_context(|| format!("cargo built no tests of {package}"))
 }
 
+/// Without `packages`, it checks the default members.
 fn apple_check(packages: &[&str]) -> Result<Command> {
     let mut cargo = workspace::cargo(&["check", "--locked"]);
     cargo.args(packages.iter().map(|name| format!("--package={name}")));
@@ -117,29 +127,21 @@ fn apple_check(packages: &[&str]) -> Result<Command> {
     // These settings replace the build scripts that compile C, which would require Apple's SDK.
     let ring = stage::output(&mut workspace::cargo(&["pkgid", "ring"]))?;
     let (_, version) = ring.trim().rsplit_once('@').context("cargo printed no version of ring")?;
-    for library in [
-        &format!("ring_core_{}_", version.replace('.', "_")),
-        "jemalloc",
-        "lz4",
-        "zstd",
-    ] {
+    for library in [&format!("ring_core_{}_", version.replace('.', "_")), "lz4", "zstd"] {
         cargo.arg(format!("--config=target.{APPLE_SILICON}.{library}.rustc-link-lib=[]"));
     }
+    // The other build scripts get a compiler and an archiver that do nothing.
+    cargo.envs(["CC", "AR"].map(|tool| (format!("{tool}_{}", APPLE_SILICON.replace('-', "_")), "true")));
     Ok(cargo)
 }
 
-fn server_names_the_container() -> Result<Outcome> {
-    let output = apple_check(&[SERVER])?.output()?;
-    let printed = String::from_utf8_lossy(&output.stderr);
-    eprint!("{printed}");
-    let is_explained = !output.status.success() && printed.contains("packaging/Containerfile");
-    ensure!(
-        is_explained,
-        "the build did not stop with the message of crates/engine/build.rs"
-    );
-    ensure!(
-        !printed.contains("could not compile"),
-        "a compiler error came before the message"
-    );
-    Ok(Outcome::Passed)
+fn posix_tests() -> Result<Command> {
+    let mut cargo = workspace::cargo(&["test", "--locked", "--no-fail-fast", "--quiet", "--features=posix", "--"]);
+    for (_, test) in Scope::new(true)?.left_out().filter(|(path, _)| path.starts_with("crates/")) {
+        cargo.args(["--skip", test]);
+    }
+    if let Ok(expected) = std::env::var(testkit::EXPECTED_SKIPS) {
+        cargo.env(testkit::EXPECTED_SKIPS, format!("{expected},{POSIX_SKIPS}"));
+    }
+    Ok(cargo)
 }

@@ -8,6 +8,7 @@ use anyhow::{Context, Result};
 
 use crate::{stage, tools, workspace};
 
+const STD_CRATES: &str = "std,panic_unwind,test";
 const EMPTY_PACKAGE: &str = "[package]\nname = 'empty'\nedition = '2024'\n[lib]\npath = 'lib.rs'\n[workspace]\n";
 
 /// Returns a field of `rustc -vV`, such as `host`.
@@ -31,8 +32,10 @@ pub fn set_target(cargo: &mut Command, triple: &str, flags: &[&str]) -> Result<(
     let inherited = env::var("RUSTFLAGS").unwrap_or_default();
     let mut flags = Vec::from_iter(inherited.split_whitespace().chain(flags.iter().copied()).map(String::from));
     if !components()?.join(triple).join("lib").is_dir() {
-        let sysroot = tools::cached(&format!("std-{triple}"), &ask("-V")?, |dir| build_std(triple, dir))
-            .with_context(|| format!("the standard library is missing; run `rustup target add {triple}`"))?;
+        let sysroot = tools::cached(&format!("std-{triple}"), &(ask("-V")? + STD_CRATES), |dir| {
+            build_std(triple, dir)
+        })
+        .with_context(|| format!("the standard library is missing; run `rustup target add {triple}`"))?;
         flags.push(format!("--sysroot={}", sysroot.display()));
     }
     // The encoded form allows spaces in a path.
@@ -47,7 +50,14 @@ fn build_std(triple: &str, sysroot: &Path) -> Result<()> {
     let package = workspace::empty_dir(sysroot.join("build"))?;
     fs::write(package.join("Cargo.toml"), EMPTY_PACKAGE)?;
     fs::write(package.join("lib.rs"), "")?;
-    let mut cargo = workspace::cargo(&["build", "--release", "-Zbuild-std", "--target", triple, "--manifest-path"]);
+    let mut cargo = workspace::cargo(&[
+        "build",
+        "--release",
+        &format!("-Zbuild-std={STD_CRATES}"),
+        "--target",
+        triple,
+        "--manifest-path",
+    ]);
     cargo
         .arg(package.join("Cargo.toml"))
         .env("CARGO_TARGET_DIR", package.join("target"));

@@ -158,12 +158,8 @@ pub fn forbid_core_dumps() {
     static ONCE: Once = Once::new();
     ONCE.call_once(|| {
         let (current, maximum) = (Some(0), Some(0));
-        let outcome = setrlimit(Resource::Core, Rlimit { current, maximum });
-        // The limit does not apply to dumps that the kernel pipes to a program.
-        #[cfg(target_os = "linux")]
-        let outcome = outcome.and(rustix::process::set_dumpable_behavior(
-            rustix::process::DumpableBehavior::NotDumpable,
-        ));
+        let limited = setrlimit(Resource::Core, Rlimit { current, maximum }).map_err(std::io::Error::from);
+        let outcome = limited.and(platform::process::forbid_inspection());
         if let Err(error) = outcome {
             tracing::warn!(%error, "cannot disable core dumps, which would contain keys");
         }

@@ -13,9 +13,7 @@ pub mod page_cache;
 mod queue;
 mod renew;
 mod sealed;
-pub mod seccomp;
 mod space;
-pub(crate) mod writeback;
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, ErrorKind, Write};
@@ -88,7 +86,7 @@ impl Disk {
 
     /// As [`Disk::new`], for files that are encrypted as `keyring` requires.
     pub fn with_keyring(dir: &Path, keyring: Keyring) -> Disk {
-        page_cache::init();
+        platform::file::init();
         Disk(Arc::new(Shared {
             dir: dir.to_owned(),
             keyring,

@@ -2,6 +2,7 @@
 
 use std::process::ExitCode;
 
+#[cfg(all(target_os = "linux", not(feature = "posix")))]
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
@@ -11,6 +12,7 @@ static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 /// KiB. A background thread returns freed pages to the system, so an idle process stays small. Thread caches are
 /// garbage-collected after every 4 MiB of allocations. With the default of 64 KiB, each burst of requests would release memory
 /// that the next one needs.
+#[cfg(all(target_os = "linux", not(feature = "posix")))]
 // SAFETY: jemalloc reads this symbol, a thin pointer, as `const char *`; the bytes are static and end with NUL.
 #[allow(unsafe_code)]
 #[unsafe(export_name = "_rjem_malloc_conf")]

@@ -77,8 +77,12 @@ pub fn run_process(config: &Config, work: impl Future<Output = anyhow::Result<()
     pd_server::tikv_version::configure(&config.server.tikv_version);
     storage::panic::install_hook();
     descriptors::raise_limit(config.server.connections_max);
-    if config.server.batch_scheduling {
-        schedule_in_batches();
+    // A request passes through several threads. Without this policy, a woken thread would preempt the one that is still producing
+    // work for it.
+    if config.server.batch_scheduling
+        && let Err(error) = platform::process::schedule_in_batches()
+    {
+        warn!(%error, "failed to set the SCHED_BATCH scheduling policy");
     }
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(config.grpc_threads())
@@ -374,25 +378,6 @@ fn exit_on_fatal_error(part: &str, error: &dyn std::error::Error) {
     base::log::print_last(&format!("ferrite: {error}"));
     std::process::exit(2);
 }
-
-/// Sets `SCHED_BATCH` for this thread and all threads that it spawns. A request passes through several threads, and without this
-/// policy a woken thread would preempt the one that is still producing work for it.
-#[cfg(target_os = "linux")]
-#[allow(unsafe_code)] // neither the standard library nor rustix has the call
-fn schedule_in_batches() {
-    // SAFETY: both calls affect only the calling thread. All zeros is a valid `sched_param`, and the kernel keeps no pointer to
-    // it.
-    let has_failed = unsafe {
-        let param: libc::sched_param = std::mem::zeroed();
-        libc::sched_getscheduler(0) == libc::SCHED_OTHER && libc::sched_setscheduler(0, libc::SCHED_BATCH, &param) != 0
-    };
-    if has_failed {
-        warn!(error = %std::io::Error::last_os_error(), "failed to set the SCHED_BATCH scheduling policy");
-    }
-}
-
-#[cfg(not(target_os = "linux"))]
-fn schedule_in_batches() {}
 
 /// The signals that stop a process: SIGTERM from a supervisor, and SIGINT from a terminal.
 pub struct StopSignal {

@@ -129,7 +129,9 @@ pub fn run(mut args: PlaygroundArgs) -> anyhow::Result<()> {
     if args.throwaway {
         args.free_ports = true;
         throwaway::configure(&mut config);
-        if let Err(error) = throwaway::skip_syncs() {
+        if platform::IS_LINUX
+            && let Err(error) = platform::process::skip_syncs()
+        {
             eprintln!("ferrite: syncs are not skipped, because a seccomp filter cannot be installed: {error}");
         }
     }

@@ -173,8 +173,7 @@ fn enable_keepalive(tcp: &TcpStream) -> io::Result<()> {
     sockopt::set_socket_keepalive(tcp, true)?;
     sockopt::set_tcp_keepidle(tcp, KEEPALIVE)?;
     sockopt::set_tcp_keepintvl(tcp, Duration::from_secs(1))?;
-    sockopt::set_tcp_user_timeout(tcp, (2 * KEEPALIVE).as_millis() as u32)?;
-    Ok(())
+    platform::system::set_tcp_user_timeout(tcp, 2 * KEEPALIVE)
 }
 
 impl raftstore::Transport for Network {

@@ -6,7 +6,7 @@
 
 use std::sync::{Arc, LazyLock};
 
-use rustix::process::{Resource, getrlimit, setrlimit};
+use rustix::process::{Resource, getrlimit};
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 use tracing::warn;
 
@@ -83,12 +83,10 @@ impl Pools {
     }
 }
 
-/// Raises the soft limit to the hard one, and warns if that is too low for `connections_max` clients. Call it before anything is
+/// Raises the soft limit, and warns if that is too low for `connections_max` clients. Call it before anything is
 /// opened. The usual soft limit of 1024 exists only for programs that use `select`.
 pub fn raise_limit(connections_max: usize) {
-    let mut raised = getrlimit(Resource::Nofile);
-    raised.current = raised.maximum;
-    if let Err(error) = setrlimit(Resource::Nofile, raised) {
+    if let Err(error) = platform::process::raise_descriptor_limit() {
         warn!(%error, "failed to raise the open file limit");
     }
     if SHARES.clients < connections_max {

@@ -416,8 +416,7 @@ fn keep_alive(io: &TcpStream) -> io::Result<()> {
     sockopt::set_tcp_keepidle(io, Duration::from_secs(60))?;
     sockopt::set_tcp_keepintvl(io, Duration::from_secs(10))?;
     sockopt::set_tcp_keepcnt(io, 6)?;
-    sockopt::set_tcp_user_timeout(io, 120_000)?;
-    Ok(())
+    platform::system::set_tcp_user_timeout(io, Duration::from_secs(120))
 }
 
 fn is_connection_error(error: &io::Error) -> bool {

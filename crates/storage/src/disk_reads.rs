@@ -7,6 +7,9 @@
 //! Nothing here reports an error. If a fetch fails or exceeds a limit, the caller repeats its read on a thread that may block.
 
 mod hand_off;
+#[cfg(any(not(target_os = "linux"), feature = "posix"))]
+mod no_ring;
+#[cfg(all(target_os = "linux", not(feature = "posix")))]
 mod ring;
 #[cfg(test)]
 mod tests;
@@ -18,12 +21,14 @@ use std::sync::{Arc, LazyLock, Weak};
 
 use base::{MonoTime, runtime};
 use bytes::Bytes;
-use engine::disk::seccomp;
 use engine::nowait::{self, Fetched, Miss};
 use futures::channel::oneshot;
 use prometheus::IntCounter;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
+#[cfg(any(not(target_os = "linux"), feature = "posix"))]
+use self::no_ring::Ring;
+#[cfg(all(target_os = "linux", not(feature = "posix")))]
 use self::ring::Ring;
 use crate::trace::{self, PoolTimes, Stage};
 
@@ -129,10 +134,7 @@ impl Default for DiskReader {
 impl DiskReader {
     /// Starts rings for `threads` network threads on the current runtime. Fails if the system lacks or forbids io_uring.
     pub fn with_io_uring(threads: usize) -> io::Result<DiskReader> {
-        let calls = [libc::SYS_io_uring_setup, libc::SYS_io_uring_enter];
-        if !calls.into_iter().all(seccomp::is_survivable) {
-            return Err(io::Error::other("a seccomp filter may kill the process for using it"));
-        }
+        Ring::check_allowed()?;
         let mut rings = vec![Ring::start()?];
         // The limit on locked memory may allow fewer rings.
         rings.extend((1..threads.min(RINGS_MAX)).map_while(|_| Ring::start().ok()));

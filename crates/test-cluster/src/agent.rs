@@ -60,20 +60,9 @@ impl Agent {
     }
 
     fn workers(&self) -> Vec<Pid> {
-        let parent = format!("\nPPid:\t{}\n", self.process.id());
-        let as_child = |entry: std::fs::DirEntry| {
-            let pid = Pid::from_raw(entry.file_name().to_str()?.parse().ok()?)?;
-            std::fs::read_to_string(entry.path().join("status"))
-                .ok()?
-                .contains(&parent)
-                .then_some(pid)
-        };
-        std::fs::read_dir("/proc")
-            .into_iter()
-            .flatten()
-            .flatten()
-            .filter_map(as_child)
-            .collect()
+        let all = platform::process::list().unwrap_or_default();
+        let children = all.iter().filter(|process| process.parent == self.process.id() as i32);
+        children.filter_map(|child| Pid::from_raw(child.id)).collect()
     }
 }
 

@@ -23,7 +23,8 @@ pub fn reserve_core() {
 
 impl Reservation {
     fn wait() -> Reservation {
-        raise_descriptor_limit();
+        // The usual limit is too low for one test on each of many cores, but it may still be enough.
+        let _ = platform::process::raise_descriptor_limit();
         let (cores, reserved) = (cores(), RESERVED.lock().expect("no holder panics"));
         let waited = RELEASED.wait_while(reserved, |reserved| *reserved >= cores);
         *waited.expect("no holder panics") += 1;
@@ -36,16 +37,6 @@ impl Drop for Reservation {
         *RESERVED.lock().expect("no holder panics") -= 1;
         RELEASED.notify_one();
     }
-}
-
-/// Raises this process's soft limit on open files to the hard one, as the server does. The usual 1,024 are too few for
-/// one test on each of many cores.
-fn raise_descriptor_limit() {
-    use rustix::process::{Resource, getrlimit, setrlimit};
-    let mut limit = getrlimit(Resource::Nofile);
-    limit.current = limit.maximum;
-    // The old limit may still be enough.
-    let _ = setrlimit(Resource::Nofile, limit);
 }
 
 fn cores() -> usize {

@@ -7,7 +7,7 @@ use std::net::{Ipv4Addr, SocketAddrV4, UdpSocket};
 use std::ops::Range;
 use std::sync::Mutex;
 
-use rustix::net::{self, AddressFamily, SocketFlags, SocketType, sockopt};
+use rustix::net::{self, AddressFamily, SocketType, sockopt};
 
 /// Below the range from which Linux assigns ports to outgoing connections.
 const PORTS: Range<u16> = 10_000..32_000;
@@ -60,7 +60,11 @@ impl Allocator {
 /// Binds the port, but does not listen. A child that another thread forks meanwhile inherits the socket for a moment, and an
 /// inherited listener would make the caller's own `bind` fail.
 fn is_free(port: u16) -> bool {
-    let socket = net::socket_with(AddressFamily::INET, SocketType::STREAM, SocketFlags::CLOEXEC, None);
+    #[cfg(target_os = "linux")]
+    let socket = net::socket_with(AddressFamily::INET, SocketType::STREAM, net::SocketFlags::CLOEXEC, None);
+    #[cfg(not(target_os = "linux"))]
+    let socket = net::socket(AddressFamily::INET, SocketType::STREAM, None)
+        .and_then(|socket| rustix::io::fcntl_setfd(&socket, rustix::io::FdFlags::CLOEXEC).map(|()| socket));
     let socket = socket.expect("a descriptor is free");
     sockopt::set_socket_reuseaddr(&socket, true).expect("TCP sockets have this option");
     net::bind(&socket, &SocketAddrV4::new(Ipv4Addr::LOCALHOST, port)).is_ok()

@@ -1,7 +1,7 @@
 //! A child process that cannot outlive its owner.
 //!
 //! Dropping a [`Process`] kills it. If the owner dies without running destructors, for example when a test runner kills it after
-//! a timeout, Linux kills the child instead.
+//! a timeout, Linux kills the child instead. Other systems do not, and report no CPU time or memory here.
 
 use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom};
@@ -152,12 +152,18 @@ impl Process {
     }
 
     /// Yields the state letter of each thread that still exists.
+    #[cfg(target_os = "linux")]
     fn thread_states(&self) -> impl Iterator<Item = char> {
         let threads = std::fs::read_dir(format!("/proc/{}/task", self.id()));
         threads.into_iter().flatten().flatten().filter_map(|thread| {
             let stat = std::fs::read_to_string(thread.path().join("stat")).ok()?;
             fields_after_name(&stat)?.next()?.chars().next()
         })
+    }
+
+    #[cfg(not(target_os = "linux"))]
+    fn thread_states(&self) -> impl Iterator<Item = char> {
+        state(self.id()).into_iter()
     }
 }
 
@@ -185,6 +191,15 @@ pub fn log_tail(path: &Path) -> String {
 /// Returns the user and system CPU time of any process, or `None` if it does not exist.
 pub fn cpu(pid: u32) -> Option<Duration> {
     cpu_of_stat(&std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?)
+}
+
+/// Returns the state letter of any process, or `None` if it does not exist.
+#[cfg(any(test, not(target_os = "linux")))]
+fn state(id: u32) -> Option<char> {
+    let all = platform::process::list().expect("the processes can be listed");
+    all.iter()
+        .find(|process| process.id == id as i32)
+        .map(|process| process.state)
 }
 
 /// Adds fields 14 and 15 of `/proc/PID/stat`, `utime` and `stime`. Their unit is 10 ms on every Linux system.
@@ -230,8 +245,7 @@ mod tests {
 
     /// An orphan stays a zombie in a container whose first process does not reap.
     fn is_running(id: u32) -> bool {
-        let stat = std::fs::read_to_string(format!("/proc/{id}/stat")).unwrap_or_default();
-        fields_after_name(&stat).is_some_and(|mut fields| fields.next() != Some("Z"))
+        state(id).is_some_and(|state| state != 'Z')
     }
 
     #[test]
@@ -273,6 +287,7 @@ mod tests {
         process.check_alive().unwrap();
     }
 
+    #[cfg(target_os = "linux")]
     #[test]
     fn a_process_dies_with_its_killed_owner() {
         const IS_OWNER: &str = "TESTKIT_IS_OWNER";
@@ -295,6 +310,7 @@ mod tests {
         wait_until("that process is gone", TIMEOUT, || Ok((!is_running(id)).then_some(()))).unwrap();
     }
 
+    #[cfg(target_os = "linux")]
     #[test]
     fn cpu_is_user_and_system_time() {
         let stat = "4242 (a) b) c) S 1 2 3 0 -1 4194560 100 0 0 0 150 50 0 0 20 0 4 0 100 0";

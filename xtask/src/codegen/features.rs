@@ -32,6 +32,9 @@ doctest = false
 workspace = true
 "#;
 const BUILD_TABLE: &str = "[build-dependencies]";
+const LINUX_TABLE: &str = "[target.'cfg(target_os = \"linux\")'.dependencies]";
+/// A build for another system does not need these.
+const LINUX_ONLY: [&str; 2] = ["linux-raw-sys", "tikv-jemalloc-sys"];
 
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct Dependency {
@@ -155,9 +158,14 @@ fn requirement(version: &str) -> String {
 
 fn manifest(listed: &Features) -> String {
     let mut text = HEADER.to_owned();
-    for (table, is_host) in [("[dependencies]", false), (BUILD_TABLE, true)] {
+    let table_of = |used: &Dependency| match used {
+        Dependency { is_host: true, .. } => BUILD_TABLE,
+        Dependency { name, .. } if LINUX_ONLY.contains(&name.as_str()) => LINUX_TABLE,
+        _ => "[dependencies]",
+    };
+    for table in ["[dependencies]", LINUX_TABLE, BUILD_TABLE] {
         text += &format!("\n{table}\n");
-        for (Dependency { name, requirement, .. }, features) in listed.iter().filter(|(used, _)| used.is_host == is_host) {
+        for (Dependency { name, requirement, .. }, features) in listed.iter().filter(|(used, _)| table_of(used) == table) {
             let alias = format!("{name}-{}", requirement.replace('.', "-"));
             text += &format!(
                 "{alias} = {{ package = {name:?}, version = {requirement:?}, default-features = false, features = {features:?} }}\n"

@@ -72,6 +72,37 @@ const IMPURE: [&str; 20] = [
     "HashSet",
 ];
 
+/// Names that only Linux has, or that mean something else on macOS.
+const LINUX_NAMES: &[&str] = &[
+    "\"/proc",
+    "\"/sys/",
+    "target_os",
+    "libc::SYS_",
+    "prctl",
+    "epoll",
+    "fadvise",
+    "fallocate",
+    "preadv2",
+    "memfd",
+    "nice(",
+    "io_uring::",
+    "jemalloc",
+];
+
+/// Where the server's crates may use [`LINUX_NAMES`].
+const PLATFORM_CODE: &[&str] = &[
+    "crates/platform/",
+    // It is published with the client, so it cannot depend on `platform`.
+    "crates/base/",
+    // These choose the libraries of the Linux path.
+    "crates/storage/src/disk_reads",
+    "crates/ferrite/src/main.rs",
+    "crates/ferrite/src/status/profile",
+    // Test support.
+    "crates/testkit/",
+    "crates/test-cluster/",
+];
+
 pub fn rules() -> Vec<Rule> {
     vec![
         Rule {
@@ -79,6 +110,11 @@ pub fn rules() -> Vec<Rule> {
             reason: "the simulator replays state machines from a seed, so they must not use threads, I/O, clocks, unseeded randomness \
                      or hash map order; take time and randomness as arguments",
             find: pure,
+        },
+        Rule {
+            name: "linux-only",
+            reason: "the server also builds for macOS, so a call that only Linux has belongs in crates/platform, with an alternative",
+            find: linux_only,
         },
         Rule {
             name: "file-size",
@@ -129,17 +165,23 @@ pub fn rules() -> Vec<Rule> {
 }
 
 fn pure(file: &File) -> Vec<Fault> {
-    let is_in = |places: &[&str]| places.iter().any(|place| file.path.starts_with(place));
-    if !ships(file) || !is_in(MACHINES) || is_in(SHELLS) {
+    if !ships(file) || !is_in(file, MACHINES) || is_in(file, SHELLS) {
         return vec![];
     }
-    let fault = |(line, text): (usize, &str)| {
-        let what = format!("`{}`", IMPURE.iter().find(|name| text.contains(**name))?);
-        Some(Fault { line, what })
+    uses(file, IMPURE)
+}
+
+fn linux_only(file: &File) -> Vec<Fault> {
+    if !ships(file) || !file.path.starts_with("crates/") || is_in(file, PLATFORM_CODE) {
+        return vec![];
+    }
+    let is_for_tests = |fault: &Fault| {
+        file.lines()
+            .any(|(line, text)| line == fault.line && text.contains("cfg(all(test"))
     };
-    shipped_lines(file)
-        .filter(|(_, text)| !is_comment(text))
-        .filter_map(fault)
+    uses(file, LINUX_NAMES)
+        .into_iter()
+        .filter(|fault| !is_for_tests(fault))
         .collect()
 }
 
@@ -310,6 +352,22 @@ fn ships(file: &File) -> bool {
         && !test
 }
 
+fn is_in(file: &File, places: &[&str]) -> bool {
+    places.iter().any(|place| file.path.starts_with(place))
+}
+
+/// Returns a violation for each production line of code that contains one of `names`.
+fn uses(file: &File, names: &[&str]) -> Vec<Fault> {
+    let fault = |(line, text): (usize, &str)| {
+        let what = format!("`{}`", names.iter().find(|name| text.contains(**name))?);
+        Some(Fault { line, what })
+    };
+    shipped_lines(file)
+        .filter(|(_, text)| !is_comment(text))
+        .filter_map(fault)
+        .collect()
+}
+
 /// Returns the lines before the unit tests, which are at the end of a file.
 fn shipped_lines(file: &File) -> impl Iterator<Item = (usize, &str)> {
     file.lines()
@@ -365,6 +423,14 @@ mod tests {
             "//! No HashMap.\nuse std::collections::HashMap;\nfn f() {\n  MonoTime::now();\n}\nmod tests { std::fs::read(x) }\n";
         assert_eq!(must_find(rules(), "pure", "crates/pd/src/new.rs", text), [2, 4]);
         assert!(must_find(rules(), "pure", "crates/pd/src/shell.rs", text).is_empty());
+    }
+
+    #[test]
+    fn only_the_platform_crate_reads_proc() {
+        let text =
+            "//! No epoll.\nfn f() {\n  read(\"/proc/meminfo\");\n}\n#[cfg(all(test, target_os = \"linux\"))]\nfn g() {}\n";
+        assert_eq!(must_find(rules(), "linux-only", PATH, text), [3]);
+        assert!(must_find(rules(), "linux-only", "crates/platform/src/linux.rs", text).is_empty());
     }
 
     #[test]

@@ -95,8 +95,7 @@ impl BackupService {
             has_expiries: false,
         };
         let scan = slot.run(move || {
-            // On Linux, this affects only the calling thread.
-            let _best_effort = rustix::process::nice(NICENESS);
+            platform::process::lower_thread_priority(NICENESS);
             sink.fill(&*snapshot, span, &options, base_ts, &stem)
         });
         let (exported, contents) = scan.await?;

@@ -89,14 +89,16 @@ fn the_master_key_changes_online_or_at_a_start() {
         previous_master_key: echo(2),
         ..EncryptionConfig::with_master_key(echo(3))
     };
-    // A full disk postpones the change.
-    std::os::unix::fs::symlink("/dev/full", dir.path().join("KEYS.new")).unwrap();
-    assert_opens(
-        &Keyring::open(dir.path(), &MasterKeys::new(&config), true, NOW).unwrap(),
-        &record,
-    );
-    assert!(Keyring::check(dir.path(), &masters(3), true).is_err());
-    assert!(!dir.path().join("KEYS.new").exists());
+    // A full disk postpones the change. Only Linux has this device.
+    if cfg!(target_os = "linux") {
+        std::os::unix::fs::symlink("/dev/full", dir.path().join("KEYS.new")).unwrap();
+        assert_opens(
+            &Keyring::open(dir.path(), &MasterKeys::new(&config), true, NOW).unwrap(),
+            &record,
+        );
+        assert!(Keyring::check(dir.path(), &masters(3), true).is_err());
+        assert!(!dir.path().join("KEYS.new").exists());
+    }
     Keyring::open(dir.path(), &MasterKeys::new(&config), true, NOW).unwrap();
     assert_opens(&Keyring::open(dir.path(), &masters(3), true, NOW).unwrap(), &record);
 }

@@ -1,10 +1,15 @@
 //! Finds and signals all processes below this one, including those that have left their parent, process group or session.
+//!
+//! Linux hands orphans to this process. The POSIX path finds only those that are in the supervisor's process group, or that an
+//! earlier listing has shown.
 
 use std::collections::BTreeSet;
+use std::sync::Mutex;
 use std::time::Duration;
-use std::{fs, io};
+use std::{io, thread};
 
-use rustix::process::{Pid, Signal, getpid, kill_process, kill_process_group, set_child_subreaper};
+use platform::Process;
+use rustix::process::{Pid, Signal, getpid, kill_process, kill_process_group};
 
 /// SIGKILL is repeated at this interval, because a process may have forked just before it.
 pub const KILL_INTERVAL: Duration = Duration::from_millis(50);
@@ -13,28 +18,33 @@ pub const KILL_INTERVAL: Duration = Duration::from_millis(50);
 pub struct Descendants {
     /// The earlier children, such as the `tee` of a shell that has run `exec`.
     inherited: Vec<i32>,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq)]
-struct Process {
-    id: i32,
-    parent: i32,
-    group: i32,
-    is_zombie: bool,
+    /// On the POSIX path, the process group whose members count too.
+    group: Option<i32>,
+    /// On the POSIX path, the result of the last listing.
+    known: Mutex<Vec<Process>>,
 }
 
 impl Descendants {
-    /// Makes this process the parent of every descendant whose own parent exits.
+    /// Makes this process the parent of every descendant whose own parent exits, where the system allows that.
     pub fn adopt() -> io::Result<Descendants> {
-        set_child_subreaper(Some(getpid()))?;
-        let children = processes().filter(|process| process.parent == getpid().as_raw_nonzero().get());
-        let inherited = children.map(|child| child.id).collect();
-        Ok(Descendants { inherited })
+        platform::process::adopt_orphans()?;
+        let all = platform::process::list()?;
+        let children = all.iter().filter(|process| process.parent == getpid().as_raw_nonzero().get());
+        Ok(Descendants {
+            inherited: children.map(|child| child.id).collect(),
+            group: None,
+            known: Mutex::default(),
+        })
+    }
+
+    /// Includes the orphans in the process group that `supervisor` leads, if it leads one.
+    pub fn follow_group(&mut self, supervisor: Pid) {
+        self.group = (!platform::IS_LINUX).then_some(supervisor.as_raw_nonzero().get());
     }
 
     /// Returns the IDs of those that have not exited.
     pub fn running(&self) -> Vec<i32> {
-        let running = self.list().into_iter().filter(|process| !process.is_zombie);
+        let running = self.list().into_iter().filter(|process| process.state != 'Z');
         running.map(|process| process.id).collect()
     }
 
@@ -54,43 +64,36 @@ impl Descendants {
     }
 
     fn list(&self) -> Vec<Process> {
-        let mut others = Vec::from_iter(processes().filter(|process| !self.inherited.contains(&process.id)));
-        let (mut found, mut parents) = (Vec::new(), vec![getpid().as_raw_nonzero().get()]);
+        let (own_id, mut others, mut known) = (getpid().as_raw_nonzero().get(), processes(), self.known.lock().unwrap());
+        others.retain(|process| process.id != own_id && !self.inherited.contains(&process.id));
+        let is_ours = |process: &Process| {
+            Some(process.group) == self.group || known.iter().any(|old| old.id == process.id && old.started == process.started)
+        };
+        // The others are found below their parents, which keeps the order.
+        let ours = BTreeSet::from_iter(others.iter().filter(|process| is_ours(process)).map(|process| process.id));
+        let is_root = |process: &mut Process| ours.contains(&process.id) && !ours.contains(&process.parent);
+        let mut found = Vec::from_iter(others.extract_if(.., is_root));
+        let mut parents = Vec::from_iter(found.iter().map(|root| root.id).chain([own_id]));
         while let Some(parent) = parents.pop() {
             for child in others.extract_if(.., |process| process.parent == parent) {
                 parents.push(child.id);
                 found.push(child);
             }
         }
+        if !platform::IS_LINUX {
+            known.clone_from(&found);
+        }
         found
     }
 }
 
-fn processes() -> impl Iterator<Item = Process> {
-    fs::read_dir("/proc").into_iter().flatten().flatten().filter_map(|entry| {
-        let id = entry.file_name().to_str()?.parse().ok()?;
-        parse_stat(id, &String::from_utf8_lossy(&fs::read(entry.path().join("stat")).ok()?))
-    })
-}
-
-/// Parses `ID (NAME) STATE PARENT GROUP ...`.
-fn parse_stat(id: i32, stat: &str) -> Option<Process> {
-    let mut fields = stat.rsplit_once(") ")?.1.split(' ');
-    Some(Process {
-        id,
-        is_zombie: fields.next()? == "Z",
-        parent: fields.next()?.parse().ok()?,
-        group: fields.next()?.parse().ok()?,
-    })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_name_may_look_like_fields() {
-        let process = parse_stat(9, "9 (a) Z 1 1 ) S 7 8 8 0").unwrap();
-        assert_eq!((process.parent, process.group, process.is_zombie), (7, 8, false));
+/// Waits until the listing succeeds, because an empty one would mean that all workers have ended.
+#[allow(clippy::disallowed_methods)] // nothing reports that a descriptor or a process has become free
+fn processes() -> Vec<Process> {
+    loop {
+        match platform::process::list() {
+            Ok(processes) => return processes,
+            Err(_) => thread::sleep(KILL_INTERVAL),
+        }
     }
 }

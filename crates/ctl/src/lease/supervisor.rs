@@ -18,16 +18,18 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail};
 use futures::stream::{self, Stream, StreamExt};
 use rustix::io::Errno;
-use rustix::process::{Pid, Signal, WaitOptions, getpid, getppid, kill_process, set_parent_process_death_signal, wait};
+use rustix::process::{Pid, Signal, WaitOptions, getpid, kill_process, wait};
 use tokio::signal::unix::{SignalKind, signal};
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::descendants::{Descendants, KILL_INTERVAL};
 
-/// Makes the supervisor stop all processes. The kernel sends it if `ctl` dies.
+/// Makes the supervisor stop all processes. It also arrives if `ctl` dies.
 const STOP: Signal = Signal::USR1;
 /// How long processes may outlive the command before a message names them.
 const NOTICE_DELAY: Duration = Duration::from_secs(1);
+/// How often the POSIX path looks whether orphans have ended.
+const ORPHAN_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Run the command of `ferrite ctl lock`.
 #[derive(Debug, clap::Args)]
@@ -35,6 +37,9 @@ pub struct SuperviseArgs {
     /// The time from SIGTERM to SIGKILL.
     #[arg(long)]
     grace_ms: u64,
+    /// The process ID of `ctl`.
+    #[arg(long, value_parser = clap::value_parser!(i32).range(1..))]
+    parent: Option<i32>,
     #[arg(last = true, required = true)]
     command: Vec<OsString>,
 }
@@ -47,19 +52,20 @@ pub async fn run(
     stop: impl Future,
 ) -> Result<Option<ExitCode>> {
     let mut signals = signals_to_forward()?;
-    let descendants = Descendants::adopt().context("cannot adopt the command's processes")?;
-    // This path still works after an upgrade has replaced the file.
-    let mut command = Command::new("/proc/self/exe");
+    let mut descendants = Descendants::adopt().context("cannot adopt the command's processes")?;
+    let program = platform::process::own_program().context("cannot find this program")?;
+    let mut command = Command::new(&program);
     command.arg0("ferrite").envs(variables);
-    command.args(["supervise", "--grace-ms", &grace.as_millis().to_string(), "--"]);
-    command.args(words);
-    prepare(&mut command, STOP);
+    command.args(["supervise", "--grace-ms", &grace.as_millis().to_string()]);
+    command.args(["--parent", &std::process::id().to_string(), "--"]).args(words);
+    prepare(&mut command, STOP, true);
     let spawned = tokio::process::Command::from(command).spawn();
-    let mut supervisor = spawned.context("cannot run /proc/self/exe to supervise the command")?;
+    let mut supervisor = spawned.with_context(|| format!("cannot run {} to supervise the command", program.display()))?;
     let id = supervisor
         .id()
         .and_then(|id| Pid::from_raw(id as i32))
         .expect("it is not reaped yet");
+    descendants.follow_group(id);
     let (mut stop, mut is_stopped) = (std::pin::pin!(stop), false);
     let status = loop {
         let signal = tokio::select! {
@@ -84,9 +90,14 @@ pub async fn run(
 /// The main function of the supervisor.
 pub async fn supervise(args: SuperviseArgs) -> Result<ExitCode> {
     let (mut signals, mut stops, exits) = (signals_to_forward()?, listen(STOP)?, listen(Signal::CHILD)?);
-    let descendants = Descendants::adopt().context("cannot adopt the command's processes")?;
+    let mut descendants = Descendants::adopt().context("cannot adopt the command's processes")?;
+    descendants.follow_group(getpid());
+    if let Some(parent) = args.parent.and_then(Pid::from_raw) {
+        platform::process::watch_parent(parent, STOP).context("cannot watch the parent process")?;
+    }
     let mut command = Command::new(&args.command[0]);
-    prepare(command.args(&args.command[1..]), Signal::TERM);
+    // On the POSIX path, `ctl` finds the workers of a killed supervisor by the supervisor's group.
+    prepare(command.args(&args.command[1..]), Signal::TERM, platform::IS_LINUX);
     let spawned = command.spawn().map(|child| Pid::from_child(&child));
     let id = spawned.with_context(|| format!("cannot run {}", args.command[0].display()))?;
     let mut reaped = std::pin::pin!(reap_all(id, &descendants, exits));
@@ -123,34 +134,42 @@ async fn reap_all(command: Pid, descendants: &Descendants, mut exits: impl Strea
             Ok(None) => tokio::select! {
                 _ = exits.next() => {}
                 () = sleep(NOTICE_DELAY), if is_notice_due => {
-                    let ids = Vec::from_iter(descendants.running().iter().map(i32::to_string)).join(", ");
-                    eprintln!("the command has ended; waiting for the processes that it started: {ids}");
+                    print_notice(&descendants.running());
                     is_notice_due = false;
                 }
             },
-            Err(Errno::CHILD) => return Ok(ExitCode::from(code.expect("the command was a child") as u8)),
+            Err(Errno::CHILD) => break,
             Err(error) => return Err(error).context("wait for the command"),
         }
     }
+    if !platform::IS_LINUX {
+        wait_for_orphans(descendants).await;
+    }
+    Ok(ExitCode::from(code.expect("the command was a child") as u8))
 }
 
-/// Arranges that a child gets `on_death` when this process dies. It gets its own process group too, unless it may read the terminal.
-#[allow(unsafe_code)] // only the child itself can ask for that signal
-fn prepare(command: &mut Command, on_death: Signal) {
-    if !io::stdin().is_terminal() {
+/// Waits for the descendants that another process has adopted.
+async fn wait_for_orphans(descendants: &Descendants) {
+    let mut notice_at = Some(Instant::now() + NOTICE_DELAY);
+    while let running @ [_, ..] = &descendants.running()[..] {
+        if notice_at.take_if(|at| *at <= Instant::now()).is_some() {
+            print_notice(running);
+        }
+        sleep(ORPHAN_POLL_INTERVAL).await;
+    }
+}
+
+fn print_notice(running: &[i32]) {
+    let ids = Vec::from_iter(running.iter().map(i32::to_string)).join(", ");
+    eprintln!("the command has ended; waiting for the processes that it started: {ids}");
+}
+
+/// Arranges that a child gets `on_death` when this process dies. A child that may read the terminal never gets its own group.
+fn prepare(command: &mut Command, on_death: Signal, wants_group: bool) {
+    if wants_group && !io::stdin().is_terminal() {
         command.process_group(0);
     }
-    let parent = getpid();
-    let watch_parent = move || -> io::Result<()> {
-        set_parent_process_death_signal(Some(on_death))?;
-        if getppid() == Some(parent) {
-            Ok(())
-        } else {
-            Err(Errno::SRCH.into())
-        }
-    };
-    // SAFETY: the closure makes two system calls, and neither allocates nor takes a lock.
-    unsafe { command.pre_exec(watch_parent) };
+    platform::process::signal_at_parent_death(command, on_death);
 }
 
 /// Handles the signals that would end this process, and yields those that its children do not get by themselves.
@@ -162,7 +181,7 @@ fn signals_to_forward() -> Result<impl Stream<Item = Signal> + Unpin> {
     let mut streams = Vec::new();
     for signal in [Signal::TERM, Signal::INT, Signal::QUIT, Signal::HUP] {
         // `nohup` must keep protecting the command.
-        if signal == Signal::HUP && is_ignored(signal) {
+        if signal == Signal::HUP && platform::is_ignored(signal) {
             continue;
         }
         // The handler outlives its stream. A terminal sends Ctrl-C and Ctrl-\ to the whole process group.
@@ -177,11 +196,4 @@ fn signals_to_forward() -> Result<impl Stream<Item = Signal> + Unpin> {
 fn listen(kind: Signal) -> Result<impl Stream<Item = Signal> + Unpin> {
     let mut received = signal(SignalKind::from_raw(kind.as_raw())).context("cannot handle signals")?;
     Ok(stream::poll_fn(move |context| received.poll_recv(context)).map(move |()| kind))
-}
-
-fn is_ignored(signal: Signal) -> bool {
-    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
-    let mask = mask.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok());
-    mask.is_some_and(|mask| mask & (1 << (signal.as_raw() - 1)) != 0)
 }

@@ -1,11 +1,13 @@
 //! A file that occupies disk space, so that a process can give itself some when the disk is full.
+//!
+//! It stays empty on the POSIX path, which cannot allocate space.
 
 use std::fs::File;
 use std::io;
 use std::ops::RangeInclusive;
 use std::path::Path;
 
-use rustix::fs::{FallocateFlags, fallocate, fstatvfs};
+use rustix::fs::fstatvfs;
 use tracing::warn;
 
 const FILE_NAME: &str = "ballast";
@@ -19,7 +21,7 @@ pub struct Ballast {
     file: File,
     target_bytes: u64,
     bytes: u64,
-    /// False once the file system has refused to allocate space.
+    /// False if the system or the file system cannot allocate space.
     is_supported: bool,
 }
 
@@ -31,6 +33,7 @@ impl Ballast {
 
     /// As [`Ballast::open`], for a file that may have [grown](Ballast::grow). It keeps its size if that is among `sizes`.
     pub fn open_within(dir: &Path, sizes: RangeInclusive<u64>) -> io::Result<Ballast> {
+        let sizes = if platform::IS_LINUX { sizes } else { 0..=0 };
         let file = File::options()
             .write(true)
             .create(true)
@@ -42,7 +45,7 @@ impl Ballast {
             file,
             target_bytes: bytes.max(*sizes.start()),
             bytes,
-            is_supported: true,
+            is_supported: platform::IS_LINUX,
         };
         // A copy of the directory can have a sparse file.
         ballast.allocate();
@@ -96,7 +99,7 @@ impl Ballast {
             return;
         }
         let bytes = self.bytes + self.missing_bytes().min(spare_bytes);
-        match fallocate(&self.file, FallocateFlags::empty(), 0, bytes).map_err(io::Error::from) {
+        match platform::file::allocate(&self.file, bytes) {
             Ok(()) => self.bytes = bytes,
             Err(error) if super::is_full(&error) || error.kind() == io::ErrorKind::Interrupted => {}
             Err(error) => {

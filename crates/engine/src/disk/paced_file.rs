@@ -6,9 +6,10 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
+use platform::file::{start_writeback, wait_for_writeback};
 
 use super::queue::{Queue, STEP_BYTES, Transfer};
-use super::{Disk, page_cache, write_fully, writeback};
+use super::{Disk, page_cache, write_fully};
 
 /// A new file that a background thread writes from start to end. Writes wait while the disk is busy.
 pub struct PacedFile {
@@ -123,12 +124,12 @@ impl Shared {
 
 impl Transfer for Shared {
     fn start(&self, range: &Range<u64>) {
-        writeback::start(&self.file, range);
+        start_writeback(&self.file, range);
     }
 
     fn wait(&self, range: &Range<u64>) {
         if let Some(outcome @ Ok(())) = &mut *self.outcome.lock() {
-            *outcome = writeback::wait(&self.file, range);
+            *outcome = wait_for_writeback(&self.file, range);
         }
     }
 }

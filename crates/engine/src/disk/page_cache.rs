@@ -3,20 +3,16 @@
 use std::cell::Cell;
 use std::collections::VecDeque;
 use std::fs::File;
-use std::io::IoSliceMut;
-use std::num::NonZeroU64;
 use std::ops::Range;
-use std::os::fd::AsRawFd;
 use std::os::unix::fs::FileExt;
 use std::sync::atomic::AtomicU8;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::{Arc, LazyLock, Weak};
+use std::sync::{Arc, Weak};
 
-use rustix::fs::{Advice, fadvise};
-use rustix::io::{ReadWriteFlags, preadv2};
+use platform::file::uncached_ranges;
+pub use platform::file::{evict, prefetch, read_cached as read};
 
 use super::queue::{self, Queue, Transfer};
-use super::seccomp;
 
 /// The most reads that skip the probe after one miss.
 const SKIPS_MAX: u8 = 7;
@@ -28,9 +24,6 @@ const KERNEL_READ_AHEAD_BYTES_MAX: u64 = 8 << 20;
 const READ_AHEAD_BYTES_MAX: u64 = 1 << 20;
 /// A [`Trail`] covers at most this much of a file, which limits its memory.
 const TRAIL_BYTES_MAX: u64 = 512 << 20;
-
-/// systemd's `@system-service` lacks `mincore`, and kills for it by default.
-static MAY_CALL_MINCORE: LazyLock<bool> = LazyLock::new(|| seccomp::is_survivable(libc::SYS_mincore));
 
 thread_local!(static COLD_BYTES: Cell<u64> = const { Cell::new(0) });
 
@@ -55,26 +48,6 @@ pub(crate) struct Trail {
 }
 
 struct ReadAhead(Weak<File>);
-
-/// Checks the seccomp filter. That may fork, which is cheap only while the process is small.
-pub(super) fn init() {
-    LazyLock::force(&MAY_CALL_MINCORE);
-}
-
-/// Fills `buffer` without waiting for the disk. Returns false if a part is not cached, or if the file system cannot tell.
-pub fn read(file: &File, buffer: &mut [u8], offset: u64) -> bool {
-    Ok(buffer.len()) == preadv2(file, &mut [IoSliceMut::new(buffer)], offset, ReadWriteFlags::NOWAIT)
-}
-
-/// Starts reading `range` into the cache, and does not wait for it.
-pub fn prefetch(file: &File, range: &Range<u64>) {
-    advise(file, range, Advice::WillNeed);
-}
-
-/// Evicts the clean pages of `range`.
-pub fn evict(file: &File, range: &Range<u64>) {
-    advise(file, range, Advice::DontNeed);
-}
 
 /// The bytes that the [`Trail`]s of this thread have read from the disk so far.
 pub(crate) fn cold_bytes() -> u64 {
@@ -105,7 +78,7 @@ impl Trail {
         let start = rest.start - rest.start % STEP_BYTES;
         Trail {
             file: Arc::downgrade(file),
-            holes: holes(file, start..rest.end.clamp(start, start + TRAIL_BYTES_MAX)),
+            holes: uncached_ranges(file, start..rest.end.clamp(start, start + TRAIL_BYTES_MAX)),
             start: rest.start,
             position: rest.start,
             ahead: VecDeque::new(),
@@ -181,48 +154,6 @@ impl Transfer for ReadAhead {
             let _reported_by_the_pass = file.read_at(&mut [0], range.end - 1);
         }
     }
-}
-
-fn advise(file: &File, range: &Range<u64>, advice: Advice) {
-    // Without a length, the advice would apply to the rest of the file.
-    if let Some(bytes) = NonZeroU64::new(range.end.saturating_sub(range.start)) {
-        let _advised = fadvise(file, range.start, Some(bytes), advice);
-    }
-}
-
-/// Returns the pages of `range` that are not cached, or none if the kernel does not tell. `range` must start at a page boundary.
-fn holes(file: &File, range: Range<u64>) -> VecDeque<Range<u64>> {
-    if !*MAY_CALL_MINCORE {
-        return VecDeque::new();
-    }
-    let (page_bytes, states) = page_states(file, range.start, (range.end - range.start) as usize);
-    let (mut holes, mut start) = (VecDeque::new(), range.start);
-    for run in states.chunk_by(|a, b| a & 1 == b & 1) {
-        let end = start + (run.len() * page_bytes) as u64;
-        if run[0] & 1 == 0 {
-            holes.push_back(start..end);
-        }
-        start = end;
-    }
-    holes
-}
-
-/// Returns the page size, and a byte for each page whose lowest bit is set if the page is cached.
-#[allow(unsafe_code)] // rustix has no wrapper for `mincore`
-fn page_states(file: &File, offset: u64, bytes: usize) -> (usize, Vec<u8>) {
-    // SAFETY: the call takes no pointers.
-    let page_bytes = unsafe { libc::sysconf(libc::_SC_PAGESIZE) } as usize;
-    let mut states = vec![1; bytes.div_ceil(page_bytes)];
-    let (anywhere, descriptor) = (std::ptr::null_mut(), file.as_raw_fd());
-    // SAFETY: the mapping is new, is never accessed, and is removed here. `states` has a byte for each of its pages.
-    unsafe {
-        let mapping = libc::mmap(anywhere, bytes, libc::PROT_NONE, libc::MAP_SHARED, descriptor, offset as _);
-        if mapping != libc::MAP_FAILED {
-            libc::mincore(mapping, bytes, states.as_mut_ptr());
-            libc::munmap(mapping, bytes);
-        }
-    }
-    (page_bytes, states)
 }
 
 #[cfg(test)]

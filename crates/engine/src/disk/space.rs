@@ -85,6 +85,9 @@ mod tests {
 
     #[test]
     fn only_the_room_includes_the_ballast_and_exceeds_the_capacity() {
+        if !testkit::has_or_skip(testkit::Capability::LinuxPath) {
+            return;
+        }
         let dir = tempfile::tempdir().unwrap();
         let disk = Disk::new(dir.path());
         Ballast::open(dir.path(), 1000).unwrap().grow(4000, 0);

@@ -99,9 +99,8 @@ fn load() -> Vec<ServerInfoItem> {
 }
 
 fn operating_system() -> Vec<ServerInfoItem> {
-    let read = |key: &str, path: &str| Some(pair(key, std::fs::read_to_string(path).ok()?.trim()));
-    let sysctl = |key: &str| read(key, &format!("/proc/sys/{}", key.replace('.', "/")));
-    let huge_pages = read("transparent_hugepage_enabled", "/sys/kernel/mm/transparent_hugepage/enabled");
+    let sysctl = |key: &str| Some(pair(key, platform::system::sysctl(key)?));
+    let huge_pages = platform::system::transparent_huge_pages().map(|setting| pair("transparent_hugepage_enabled", setting));
     let version = pair("version", System::kernel_long_version());
     vec![
         item("system", "sysctl", SYSCTLS.into_iter().filter_map(sysctl)),

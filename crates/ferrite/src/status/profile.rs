@@ -1,8 +1,11 @@
 //! CPU and heap profiles of the running process. Only one runs at a time, and its duration is bounded.
 
-use std::ffi::CString;
-use std::io::{self, Read};
-use std::os::fd::AsRawFd;
+#[cfg(all(target_os = "linux", not(feature = "posix")))]
+mod jemalloc;
+#[cfg(any(not(target_os = "linux"), feature = "posix"))]
+mod system_allocator;
+
+use std::io::ErrorKind;
 use std::time::Duration;
 
 use axum::Router;
@@ -13,6 +16,10 @@ use axum::routing::get;
 use serde::Deserialize;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
+#[cfg(all(target_os = "linux", not(feature = "posix")))]
+use self::jemalloc::Sampling;
+#[cfg(any(not(target_os = "linux"), feature = "posix"))]
+use self::system_allocator::Sampling;
 use super::pprof_format::{self, Measure};
 use super::stacks::{self, Allocations, Stack};
 
@@ -20,9 +27,6 @@ use super::stacks::{self, Allocations, Stack};
 const SECONDS_MAX: u64 = 60;
 /// The sampling rate. It is not a divisor of common timer rates, so periodic work is neither always missed nor always hit.
 const SAMPLE_HZ: i32 = 99;
-
-/// Samples in these libraries are dropped: unwinding from a signal handler could deadlock or crash there.
-const NOT_UNWOUND: [&str; 4] = ["libc.so", "libgcc", "pthread", "vdso"];
 
 const CPU_TIME: Measure = Measure {
     name: "cpu",
@@ -126,7 +130,7 @@ async fn cpu(options: Options) -> Response {
     };
     let profiler = match pprof::ProfilerGuardBuilder::default()
         .frequency(SAMPLE_HZ)
-        .blocklist(&NOT_UNWOUND)
+        .blocklist(platform::system::SYSTEM_LIBRARIES)
         .build()
     {
         Ok(profiler) => profiler,
@@ -165,6 +169,9 @@ async fn heap(options: Options, allocations: Allocations) -> Response {
     };
     let sampling = match Sampling::start() {
         Ok(sampling) => sampling,
+        Err(error) if error.kind() == ErrorKind::Unsupported => {
+            return (StatusCode::NOT_IMPLEMENTED, format!("{error}\n")).into_response();
+        }
         Err(error) => return failed("start heap sampling", error),
     };
     tokio::time::sleep(span).await;
@@ -197,42 +204,4 @@ fn failed(action: &str, error: impl std::error::Error) -> Response {
         format!("{action}: {}\n", base::log::chain(&error)),
     )
         .into_response()
-}
-
-/// A guard that keeps heap sampling enabled. Sampling stops when it is dropped, including when the client disconnects.
-struct Sampling;
-
-impl Sampling {
-    fn start() -> io::Result<Sampling> {
-        // Discard earlier samples, so that each profile covers only its own interval.
-        mallctl_write(c"prof.reset", 19_usize)?;
-        mallctl_write(c"prof.active", true)?;
-        Ok(Sampling)
-    }
-
-    fn dump(self) -> io::Result<Vec<u8>> {
-        // jemalloc writes to a path. An in-memory file has a path that other users cannot guess or redirect with a link.
-        let file = rustix::fs::memfd_create(c"heap-profile", rustix::fs::MemfdFlags::CLOEXEC)?;
-        let path = CString::new(format!("/proc/self/fd/{}", file.as_raw_fd()))?;
-        mallctl_write(c"prof.dump", path.as_ptr())?;
-        let mut dump = Vec::new();
-        std::fs::File::from(file).read_to_end(&mut dump)?;
-        Ok(dump)
-    }
-}
-
-impl Drop for Sampling {
-    fn drop(&mut self) {
-        // There is no caller to report an error to. Sampling that stays enabled only costs a little speed.
-        let _ = mallctl_write(c"prof.active", false);
-    }
-}
-
-/// Sets one of jemalloc's controls. `T` must be the type that jemalloc's manual gives for `name`.
-#[allow(unsafe_code)]
-fn mallctl_write<T>(name: &std::ffi::CStr, value: T) -> io::Result<()> {
-    // SAFETY: the callers above pass the documented types (`size_t`, `bool`, and a `const char *` that outlives the call). The
-    // name is NUL-terminated.
-    unsafe { tikv_jemalloc_ctl::raw::write(name.to_bytes_with_nul(), value) }
-        .map_err(|error| io::Error::other(format!("{}: {error}", name.to_string_lossy())))
 }

@@ -98,9 +98,8 @@ impl Limits {
 
 /// Lets a large snapshot yield the CPU to requests. Its own thread calls this with the number of each part.
 pub fn maybe_lower_thread_priority(part_number: usize) {
-    // Elsewhere, the call would affect the whole process.
-    if cfg!(target_os = "linux") && part_number == PROMPT_PARTS {
-        let _best_effort = rustix::process::nice(NICENESS);
+    if part_number == PROMPT_PARTS {
+        platform::process::lower_thread_priority(NICENESS);
     }
 }
 

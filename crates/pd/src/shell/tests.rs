@@ -62,6 +62,7 @@ fn must_open(dir: &Path) -> Pd {
 }
 
 /// A member must neither acknowledge data nor lead on the basis of a write that failed.
+#[cfg(target_os = "linux")]
 #[test]
 fn a_member_waits_on_a_full_disk_and_can_be_stopped() {
     let dir = tempfile::tempdir().unwrap();
@@ -84,6 +85,7 @@ fn a_member_waits_on_a_full_disk_and_can_be_stopped() {
 }
 
 /// Otherwise it would name its old leader, or itself, for as long as its disk hangs.
+#[cfg(target_os = "linux")]
 #[test]
 fn a_member_learns_of_new_leaders_while_its_write_waits() {
     let dir = tempfile::tempdir().unwrap();

@@ -13,6 +13,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
+use platform::file::FullSync;
 use raft_engine::env::{DefaultFileSystem, FileSystem, Handle, Permission, WriteExt};
 
 use super::synced_marker::{HEAD_BYTES_MAX, Name, Queue, SyncedMarker};
@@ -42,6 +43,8 @@ pub(super) struct Files {
 /// A file handle that records its syncs and reports their failures.
 pub(super) struct Watched {
     fd: Arc<Fd>,
+    /// The crate calls `fsync`, which is not durable on every system.
+    full_sync: FullSync,
     name: Option<Name>,
     /// The end of the last batch that this process has written. It starts at zero, because recovery does not verify all existing
     /// data.
@@ -88,7 +91,8 @@ impl Watched {
         let end = self.end.load(Ordering::Acquire);
         let is_append = self.name.is_some_and(|name| name.queue == Queue::Append);
         let timer = is_append.then(|| metrics::LOG_SYNC.start_timer());
-        (self.sync)(&self.fd).map_err(|error| (self.failed)(error))?;
+        let outcome = (self.sync)(&self.fd).and_then(|()| self.full_sync.sync());
+        outcome.map_err(|error| (self.failed)(error))?;
         drop(timer);
         *synced = Some(end);
         if let Some(name) = self.name {
@@ -103,16 +107,17 @@ impl Watched {
 }
 
 impl Files {
-    fn watch(&self, fd: Fd, path: &Path) -> Watched {
-        Watched {
+    fn watch(&self, fd: Fd, path: &Path) -> io::Result<Watched> {
+        Ok(Watched {
             fd: Arc::new(fd),
+            full_sync: self.space.retry_io(Need::Urgent, || FullSync::open(path))?,
             name: Name::of(path),
             end: Arc::default(),
             synced: Mutex::new(Some(0)),
             sync: self.sync,
             failed: self.failed.clone(),
             synced_marker: self.synced_marker.clone(),
-        }
+        })
     }
 
     /// Returns the file's name during recovery, when the only file of a queue that is opened for writing is the newest.
@@ -151,7 +156,7 @@ impl FileSystem for Files {
             self.synced_marker.check_end(name, 0)?;
         }
         let fd = self.space.retry_io(Need::Urgent, || DefaultFileSystem.create(path))?;
-        Ok(self.watch(fd, path))
+        self.watch(fd, path)
     }
 
     fn open<P: AsRef<Path>>(&self, path: P, permission: Permission) -> io::Result<Watched> {
@@ -164,7 +169,7 @@ impl FileSystem for Files {
         let fd = self
             .space
             .retry_io(Need::Urgent, || DefaultFileSystem.open(path, permission))?;
-        Ok(self.watch(fd, path))
+        self.watch(fd, path)
     }
 
     fn delete<P: AsRef<Path>>(&self, path: P) -> io::Result<()> {

@@ -1,30 +1,20 @@
-//! [`Poller`]: the epoll set on which the Raft threads wait. It holds the connections from other stores, a bell and an alarm.
+//! [`Poller`]: the set on which the Raft threads wait. It holds the connections from other stores, a bell and an alarm.
 //!
-//! The kernel reports each event to one waiting thread, and prefers the one that slept last. A connection is one-shot: it reports
-//! nothing more until that thread has read it, so its frames stay in order.
+//! Each event is reported to one waiting thread. A connection is one-shot: it reports nothing more until that thread has read it, so
+//! its frames stay in order.
 
 use std::collections::BTreeMap;
 use std::io;
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::AsFd;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use base::metrics::SerialTimer;
 use parking_lot::{Mutex, RwLock};
-use rustix::buffer::spare_capacity;
-use rustix::event::epoll::{self, EventData, EventFlags};
-use rustix::event::{EventfdFlags, Timespec, eventfd};
-use rustix::io::Errno;
-use rustix::time::{Itimerspec, TimerfdClockId, TimerfdFlags, TimerfdTimerFlags, timerfd_create, timerfd_settime};
+use platform::events::{self, EventSet};
+use platform::{ALARM, BELL, FIRST_SOCKET};
 use tracing::warn;
-
-const BELL: u64 = 0;
-const ALARM: u64 = 1;
-const FIRST_SOURCE: u64 = 2;
-const SOURCE_FLAGS: EventFlags = EventFlags::IN.union(EventFlags::ONESHOT);
-/// The events that one thread takes at once. The kernel wakes another thread for the rest.
-const EVENTS_MAX: usize = 16;
 
 /// A socket that the Raft threads read.
 pub trait Source: AsFd + Send {
@@ -36,10 +26,7 @@ pub trait Source: AsFd + Send {
 type SharedSource = Arc<Mutex<Box<dyn Source>>>;
 
 pub struct Poller {
-    epoll: OwnedFd,
-    /// The bell and the alarm are edge-triggered, so they need not be read.
-    bell: OwnedFd,
-    alarm: OwnedFd,
+    set: EventSet,
     /// The listener's limit on connections bounds these. A token is never reused.
     sources: RwLock<BTreeMap<u64, SharedSource>>,
     next_token: AtomicU64,
@@ -53,21 +40,16 @@ pub struct Watch {
 }
 
 /// The result of one [`Poller::wait`].
-pub struct Events(Vec<epoll::Event>);
+#[derive(Default)]
+pub struct Events(events::Events);
 
 impl Poller {
     pub fn new() -> io::Result<Arc<Poller>> {
-        let poller = Poller {
-            epoll: epoll::create(epoll::CreateFlags::CLOEXEC)?,
-            bell: eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?,
-            alarm: timerfd_create(TimerfdClockId::Monotonic, TimerfdFlags::CLOEXEC | TimerfdFlags::NONBLOCK)?,
+        Ok(Arc::new(Poller {
+            set: EventSet::new()?,
             sources: RwLock::default(),
-            next_token: AtomicU64::new(FIRST_SOURCE),
-        };
-        for (fd, token) in [(&poller.bell, BELL), (&poller.alarm, ALARM)] {
-            epoll::add(&poller.epoll, fd, EventData::new_u64(token), EventFlags::IN | EventFlags::ET)?;
-        }
-        Ok(Arc::new(poller))
+            next_token: AtomicU64::new(FIRST_SOCKET),
+        }))
     }
 
     /// Adds a source to the set.
@@ -78,23 +60,18 @@ impl Poller {
         self.sources.write().insert(token, source.clone());
         let poller = self.clone();
         let watch = Watch { poller, token };
-        epoll::add(&self.epoll, source.lock().as_fd(), EventData::new_u64(token), SOURCE_FLAGS)?;
+        self.set.add(source.lock().as_fd(), token)?;
         Ok(watch)
     }
 
     /// Replaces `events`. There may be none even with `may_sleep`. The caller must pass them to [`Poller::read`].
     pub fn wait(&self, events: &mut Events, may_sleep: bool) {
-        events.0.clear();
-        let timeout = (!may_sleep).then(Timespec::default);
-        match epoll::wait(&self.epoll, spare_capacity(&mut events.0), timeout.as_ref()) {
-            Ok(_) | Err(Errno::INTR) => {}
-            Err(error) => panic!("wait on a valid epoll set: {error}"),
-        }
+        self.set.wait(&mut events.0, may_sleep);
     }
 
     /// Reads the sources that `events` report.
     pub fn read(&self, events: &Events) {
-        for token in events.tokens().filter(|token| *token >= FIRST_SOURCE) {
+        for token in events.tokens().filter(|token| *token >= FIRST_SOCKET) {
             let source = self.sources.read().get(&token).cloned();
             if source.is_some_and(|source| !self.read_source(token, &source)) {
                 self.remove(token);
@@ -104,18 +81,12 @@ impl Poller {
 
     /// Wakes one waiting thread, or else the next one that waits.
     pub fn ring(&self) {
-        rustix::io::write(&self.bell, &1_u64.to_ne_bytes()).expect("a counter of 64 bits does not overflow");
+        self.set.ring();
     }
 
     /// Wakes one thread after `delay`, or cancels that. It replaces the previous alarm.
     pub(super) fn set_alarm(&self, delay: Option<Duration>) {
-        // Zero would cancel the alarm.
-        let delay = delay.map_or(Duration::ZERO, |delay| delay.max(Duration::from_nanos(1)));
-        let time = Itimerspec {
-            it_interval: Timespec::default(),
-            it_value: Timespec::try_from(delay).expect("the delay is short"),
-        };
-        timerfd_settime(&self.alarm, TimerfdTimerFlags::empty(), &time).expect("the timer and its time are valid");
+        self.set.set_alarm(delay);
     }
 
     /// Returns false if the source has ended.
@@ -123,13 +94,13 @@ impl Poller {
         let mut source = source.lock();
         let _serial = SerialTimer::start("raft_receive");
         source.read()
-            && epoll::modify(&self.epoll, source.as_fd(), EventData::new_u64(token), SOURCE_FLAGS)
+            && (self.set.rearm(source.as_fd(), token))
                 .inspect_err(|error| warn!(%error, "cannot wait for a connection from another store; closing it"))
                 .is_ok()
     }
 
-    /// Closing the socket also takes it out of the epoll set.
     fn remove(&self, token: u64) {
+        self.set.forget(token);
         let source = self.sources.write().remove(&token);
         // The lock is free by now.
         drop(source);
@@ -139,12 +110,6 @@ impl Poller {
 impl Drop for Watch {
     fn drop(&mut self) {
         self.poller.remove(self.token);
-    }
-}
-
-impl Default for Events {
-    fn default() -> Events {
-        Events(Vec::with_capacity(EVENTS_MAX))
     }
 }
 
@@ -158,7 +123,7 @@ impl Events {
     }
 
     fn tokens(&self) -> impl Iterator<Item = u64> {
-        self.0.iter().map(|event| EventData::u64(event.data))
+        self.0.tokens()
     }
 }
 

@@ -250,8 +250,7 @@ fn unknown(noun: &'static str, name: &str) -> Error {
 }
 
 fn host_name() -> String {
-    let name = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
-    name.trim().chars().take(NAME_BYTES_MAX).collect()
+    platform::host_name().trim().chars().take(NAME_BYTES_MAX).collect()
 }
 
 #[cfg(test)]

@@ -36,6 +36,16 @@ pub(super) struct Submitter {
 }
 
 impl Ring {
+    /// Call this before the first [`Ring::start`].
+    pub fn check_allowed() -> io::Result<()> {
+        let calls = [libc::SYS_io_uring_setup, libc::SYS_io_uring_enter];
+        if calls.into_iter().all(platform::seccomp::is_survivable) {
+            Ok(())
+        } else {
+            Err(io::Error::other("a seccomp filter may kill the process for using it"))
+        }
+    }
+
     /// Creates a ring that lasts as long as the current runtime.
     #[allow(unsafe_code)] // tokio has no safe way to watch a descriptor
     pub fn start() -> io::Result<Weak<Ring>> {

@@ -1,3 +1,4 @@
+#[cfg(all(target_os = "linux", not(feature = "posix")))]
 mod filters;
 
 use std::fs::File;
@@ -267,6 +268,7 @@ async fn a_hung_read_in_a_ring_delays_no_other_and_keeps_its_buffer_when_cancell
 }
 
 /// Only a ring can read a pipe, because threads read at an offset.
+#[cfg(all(target_os = "linux", not(feature = "posix")))]
 #[tokio::test]
 async fn a_stuck_submission_delays_neither_completions_nor_other_submissions() {
     if !testkit::has_or_skip(testkit::Capability::IoUring) {

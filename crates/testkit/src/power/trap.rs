@@ -1,6 +1,7 @@
 //! Intercepts the syncs of one thread, and of the threads and processes that it starts, with a seccomp filter.
 
 #![allow(unsafe_code)] // rustix lacks seccomp
+#![cfg_attr(not(target_os = "linux"), allow(dead_code))]
 
 use std::ffi::{c_int, c_long, c_ulong};
 use std::io;
@@ -134,6 +135,7 @@ fn listen() -> io::Result<OwnedFd> {
 }
 
 /// Applies `action` to the system calls `numbers` of the calling thread, for the rest of its life.
+#[cfg(target_os = "linux")]
 fn install(numbers: &[u32], action: u32, flags: c_ulong) -> io::Result<c_int> {
     const LOAD_NUMBER: Instruction = Instruction(0x20, 0, 0, 0);
     const JUMP_IF_EQUAL: u16 = 0x15;
@@ -155,6 +157,11 @@ fn install(numbers: &[u32], action: u32, flags: c_ulong) -> io::Result<c_int> {
     } else {
         Ok(result as c_int)
     }
+}
+
+#[cfg(not(target_os = "linux"))]
+fn install(_numbers: &[u32], _action: u32, _flags: c_ulong) -> io::Result<c_int> {
+    Err(io::ErrorKind::Unsupported.into())
 }
 
 fn on_new_thread<T: Send>(work: impl FnOnce() -> T + Send) -> T {

@@ -30,7 +30,7 @@ fn files(dir: &Path) -> Vec<File> {
 
 fn cached_bytes(file: &File, range: Range<u64>) -> u64 {
     let end = range.end.min(file.metadata().unwrap().len());
-    let missing: u64 = (holes(file, range.start..end).iter())
+    let missing: u64 = (uncached_ranges(file, range.start..end).iter())
         .map(|hole| hole.end.min(end) - hole.start)
         .sum();
     end - range.start - missing

@@ -64,6 +64,7 @@ fn scan(snapshot: &dyn Snapshot, cf: Cf, span: &Span, hint: impl FnOnce(&mut dyn
 }
 
 /// The bytes that this thread has read from files.
+#[cfg(target_os = "linux")]
 fn read_bytes() -> u64 {
     let counts = std::fs::read_to_string("/proc/thread-self/io").unwrap();
     counts.split_whitespace().nth(1).unwrap().parse().unwrap()
@@ -205,6 +206,7 @@ fn a_small_range_is_not_charged_for_its_neighbors() {
     }
 }
 
+#[cfg(target_os = "linux")]
 #[test]
 fn slices_and_hints_read_a_small_part_of_the_data() {
     let dir = tempfile::tempdir().unwrap();

@@ -77,7 +77,10 @@ async fn a_lock_has_one_holder_at_a_time() {
         .unwrap();
     let acquired = MonoTime::now();
     check_scripts(&cluster);
-    check_workers(&cluster);
+    // macOS lacks the program `setsid`.
+    if cfg!(target_os = "linux") {
+        check_workers(&cluster);
+    }
     check_paused_holder(&cluster, &client).await;
     check_guarded_counter(&cluster, &client).await;
     check_renewal(renewed, acquired).await;

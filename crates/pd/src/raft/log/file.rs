@@ -195,7 +195,7 @@ impl FileLog {
     }
 
     /// Makes all further writes fail as on a full disk.
-    #[cfg(test)]
+    #[cfg(all(test, target_os = "linux"))]
     pub(crate) fn fill_disk(&mut self) {
         self.file = Some(OpenOptions::new().append(true).open("/dev/full").expect("every Linux has it"));
     }

@@ -3,14 +3,12 @@
 //! A block that was just written says little about reads. The device may have cached it, and a volume that was restored from a
 //! snapshot is slow only for old blocks.
 
-use std::fs::{self, File};
-use std::io;
-use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
-use rustix::fs::OFlags;
 
 const BLOCK_BYTES: u64 = 4096;
 /// How many blocks are drawn from one listing of the directory.
@@ -43,12 +41,8 @@ impl Sampler {
         let Some((path, offset)) = self.samples.pop() else {
             return Ok(0);
         };
-        let direct = File::options()
-            .read(true)
-            .custom_flags(OFlags::DIRECT.bits() as i32)
-            .open(&path);
         let mut block = Block([0; BLOCK_BYTES as usize]);
-        direct.or_else(|_| File::open(&path))?.read_at(&mut block.0, offset)
+        platform::file::open_uncached(&path)?.read_at(&mut block.0, offset)
     }
 
     /// Draws each whole block with the same probability. That never opens a lock file, whose lock a close could release.

@@ -291,6 +291,7 @@ fn an_idle_region_leaves_a_store_whose_raft_thread_is_stuck() {
 }
 
 /// Returns how often the threads have gone to sleep that neither tick nor get work from a timer.
+#[cfg(target_os = "linux")]
 fn count_sleeps() -> Vec<String> {
     let names = ["raft-inbox", "raft-control", "raft-repair", "apply-"];
     let threads = std::fs::read_dir("/proc/self/task").expect("list the threads").flatten();
@@ -301,6 +302,7 @@ fn count_sleeps() -> Vec<String> {
         .collect()
 }
 
+#[cfg(target_os = "linux")]
 #[test]
 fn idle_threads_sleep_until_there_is_work() {
     if testkit::passed_alone() {

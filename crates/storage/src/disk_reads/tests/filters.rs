@@ -2,8 +2,8 @@
 
 use std::ffi::{c_long, c_ulong};
 
-use engine::disk::seccomp;
 use libc::{BPF_ABS, BPF_JEQ, BPF_JMP, BPF_LD, BPF_RET, SECCOMP_RET_KILL_PROCESS};
+use platform::seccomp;
 
 use super::*;
 
