@@ -168,7 +168,7 @@ fn pure(file: &File) -> Vec<Fault> {
     if !ships(file) || !is_in(file, MACHINES) || is_in(file, SHELLS) {
         return vec![];
     }
-    uses(file, IMPURE)
+    uses(file, &IMPURE)
 }
 
 fn linux_only(file: &File) -> Vec<Fault> {
