@@ -58,6 +58,8 @@ pub enum Target {
     /// The newest point at which the selected keys can be restored, from a log or from a backup.
     Latest,
     Ts(Ts),
+    /// Like `Ts`, but prefers a backup with this snapshot to the log.
+    Snapshot(Ts),
     /// A time on the clock of the followed cluster.
     Time(WallTime),
 }

@@ -68,6 +68,11 @@ const FINDS: &[(u64, &str)] = &[
          fail-over:dir=1:pick=3:keys=b:abandon@51,backup:pick=7:keys=a:backup@83,prune:pick=2:keys=a:kill@36",
     ),
     (300_964, "schedule:pick=5,restore-latest:abandon@310,follow"),
+    (703_688, "follow,schedule:pick=7,restore-latest:abandon@340,follow"),
+    (
+        708_160,
+        "schedule,kill-agent:pick=5,wait:pick=4,restore-latest,restore-latest:on=1:keys=b:lose@39",
+    ),
     (0, "flashback:abandon@90,schedule:pick=1"),
     (0, "switch-over:abandon@175,give-up"),
     (1, "switch-over:abandon@440,fail-over"),

@@ -234,6 +234,11 @@ impl<'a> Lease<'a> {
         self.update(|job| job.snapshot_ts = ts.0);
     }
 
+    /// Records where the log is that a restore replays.
+    pub(crate) fn set_log_place(&self, place: u64) {
+        self.update(|job| job.log_place = place);
+    }
+
     pub fn set_checkpoint(&self, checkpoint: Bytes) {
         self.update(|job| job.checkpoint = checkpoint);
     }

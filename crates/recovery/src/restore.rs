@@ -101,6 +101,7 @@ pub async fn restore(
     let (subject, spans) = (options.from.to_string(), work.spans.clone());
     Lease::hold(cluster, proto::jobs::RESTORE, subject, spans, async |lease| {
         lease.set_snapshot_ts(work.summary.snapshot_ts);
+        lease.set_log_place(work.log_place);
         let run = Run {
             cluster,
             options,

@@ -62,6 +62,7 @@ pub async fn find(from: &Location, target: Target, selection: &Selection) -> Res
     let mut choice = match (target, series.log) {
         (Target::Latest, _) => series.latest(&catalogs, log_end(&series).await?.as_ref())?,
         (Target::Ts(ts), _) => at(ts)?,
+        (Target::Snapshot(ts), _) => series.snapshot(ts).map_or_else(|| at(ts), Ok)?,
         (Target::Time(time), None) => return Err(series.outside(&catalogs, ClockMap::default().ts_at(time))),
         (Target::Time(time), Some(log)) if log.clock_error.is_none() => at(log.clock.ts_at(time))?,
         (Target::Time(_), Some(_)) => {

@@ -131,13 +131,19 @@ pub fn choose_series<'a>(catalogs: &'a [Catalog], keyspaces: &[Vec<KeyspaceMeta>
 impl<'a> Series<'a> {
     /// Returns the point at `ts`: a time of the log, or the snapshot of a backup.
     pub fn at(&self, ts: Ts) -> Option<Choice<'a>> {
-        let backup = self.restorable().rfind(|(_, header)| Ts(header.snapshot_ts) == ts);
-        match (self.base_of(ts), backup) {
+        let is_of_standby = |header: &Manifest| !header.standby_points.is_empty();
+        match (self.base_of(ts), self.snapshot(ts)) {
             // The log has a gap for the keys of a standby.
-            (_, Some((entry, header))) if !header.standby_points.is_empty() => Some(Choice::new(ts, entry, false)),
+            (_, Some(choice)) if choice.backup.header.as_ref().is_some_and(is_of_standby) => Some(choice),
             (Some(base), _) => Some(Choice::new(ts, base, true)),
-            (None, backup) => backup.map(|(entry, _)| Choice::new(ts, entry, false)),
+            (None, choice) => choice,
         }
+    }
+
+    /// Returns the backup whose snapshot is at `ts`.
+    pub fn snapshot(&self, ts: Ts) -> Option<Choice<'a>> {
+        let (entry, _) = self.restorable().rfind(|(_, header)| Ts(header.snapshot_ts) == ts)?;
+        Some(Choice::new(ts, entry, false))
     }
 
     /// Returns the newest point. Whatever is newer in `catalogs` is named in a warning or in the error.
@@ -164,7 +170,7 @@ impl<'a> Series<'a> {
         }
         let mut newer = Vec::new();
         if let Some(log) = self.log {
-            newer.extend(rest_of_log(log, end, &choice)?);
+            newer.extend(rest_of_log(log, end, &choice)?.map(|rest| self.with_unchecked_base(rest)));
             if let Some(end) = end.filter(|end| end.ts > choice.ts) {
                 self.explain_unfinished_restore(log, end, &mut choice);
             }
@@ -363,6 +369,18 @@ impl<'a> Series<'a> {
             location: self.catalog.location().to_string(),
             reason,
         }
+    }
+
+    /// Names a backup that may be the missing base of the log, so that the operator tries again before settling for less.
+    fn with_unchecked_base(&self, mut rest: Newer) -> Newer {
+        let unchecked = self.finished().rev().find_map(|(entry, _)| match &entry.broken {
+            Some(error @ Error::Storage { .. }) => Some((&entry.location, error)),
+            _ => None,
+        });
+        if let Some((location, error)) = unchecked {
+            rest.reason += &format!(", unless {location} does, which could not be checked in this attempt ({error})");
+        }
+        rest
     }
 
     fn explain_unfinished_restore(&self, log: &Log, end: &LogEnd, choice: &mut Choice) {

@@ -19,7 +19,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::sort::{Changes, FileList};
 use super::source::{Part, Source};
-use crate::Cluster;
+use crate::{Cluster, owner};
 
 /// The change files of this many segments are in memory in decoded form.
 const SEGMENTS_AT_ONCE: usize = 64;
@@ -159,6 +159,10 @@ fn keyspaces_at<'a>(time: WallTime, versions: impl Iterator<Item = &'a KeyspaceM
 }
 
 impl Replay {
+    pub fn log_place(&self) -> u64 {
+        owner::place_of(&self.log.directory.location)
+    }
+
     /// Returns an error if the log does not determine all of the `selected` keys.
     pub async fn find_gap(&self, selected: &[Span]) -> Result<Option<Error>> {
         let (log, mut found) = (&self.log, self.log.gaps(self.ts).await?);

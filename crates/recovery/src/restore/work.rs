@@ -1,6 +1,7 @@
 //! [`Work`]: the selected part of a backup, translated to the keys of the target.
 
 use backup::hold::Hold;
+use backup::log::Target;
 use backup::selection::find_keyspace;
 use backup::stored::{is_removed, keyspace_name};
 use backup::summary::Summary;
@@ -9,12 +10,13 @@ use base::ClusterLevel;
 use base::expiry::ExpiryClock;
 use client::Keyspace;
 use prost::Message;
-use proto::ferrite_backup::{DataFile, RestoreCheckpoint, Revival, Rewrite, Span};
+use proto::ferrite_backup::{DataFile, Job, RestoreCheckpoint, Revival, Rewrite, Span};
 use proto::keyspacepb::{KeyspaceMeta, KeyspaceState};
 use storage::ApiVersion;
 
 use super::access::SavedPolicy;
 use super::batches::{Batches, Mapping};
+use super::replay::Replay;
 use super::source::Source;
 use super::{Destination, RestoreOptions};
 use crate::injected_bugs::{self, Bug};
@@ -28,6 +30,8 @@ const DESTRUCTION_SECONDS_MAX: i64 = 24 * 3600;
 pub struct Work {
     api: ApiVersion,
     backup_id: String,
+    /// Zero unless a log is replayed.
+    pub log_place: u64,
     /// Describes the selected keys.
     pub summary: Summary,
     /// The target range.
@@ -49,7 +53,10 @@ pub struct Work {
 impl Work {
     pub async fn select(cluster: &Cluster, options: &RestoreOptions, report: Report<'_>) -> Result<Work> {
         let mut source = match options.to_time {
-            Some(target) => Source::at(&options.from, target, &options.selection).await?,
+            Some(target) => {
+                let target = resumed_target(cluster, &options.from, target).await?;
+                Source::at(&options.from, target, &options.selection).await?
+            }
             None => Source::open(&options.from, &options.read).await?,
         };
         let api = cluster.api;
@@ -116,6 +123,7 @@ impl Work {
         let mut work = Work {
             api,
             backup_id: source.id,
+            log_place: source.replay.as_ref().map_or(0, Replay::log_place),
             summary: Summary {
                 totals: batches.totals,
                 coverage,
@@ -178,6 +186,17 @@ impl Work {
             until_ms: ExpiryClock::new(&map).time_of(now).max(map.time_of(now)).0,
         }))
     }
+}
+
+/// Keeps the backup that an unfinished restore has chosen, although the log may have reached its snapshot since. The log can have a
+/// gap there or lack a kind of data, and the checkpoint would not apply to it.
+async fn resumed_target(cluster: &Cluster, from: &Location, target: Target) -> Result<Target> {
+    let Target::Ts(ts) = target else { return Ok(target) };
+    let is_of_backup = |job: &Job| {
+        job.kind == proto::jobs::RESTORE && job.subject == from.to_string() && job.snapshot_ts == ts.0 && job.log_place == 0
+    };
+    let has_begun = lease::recorded(cluster).await?.unfinished.iter().any(is_of_backup);
+    Ok(if has_begun { Target::Snapshot(ts) } else { target })
 }
 
 /// Fails if `latest` would replace a cluster's data with that of its copy.
