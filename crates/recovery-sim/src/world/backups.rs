@@ -115,7 +115,7 @@ impl World {
         let exit = self.execute(step.on, command).await?;
         let directory = &mut self.directories[step.dir];
         directory.on_pruned(keep);
-        let must_succeed = directory.owner.is_some() && !directory.is_damaged;
+        let must_succeed = directory.owner.is_some() && !directory.has_rival && !directory.is_damaged;
         if self.judge(exit, must_succeed)? > Some(0) {
             self.count("with deletions");
         }

@@ -8,6 +8,7 @@ use anyhow::{Context, Result, anyhow, ensure};
 use backup::summary::Summary;
 use base::{Ts, runtime};
 use history::timeline::{Kind, State, View, Visibility, Window};
+use proto::jobs::RESTORE;
 use recovery::Site;
 use storage::ApiVersion;
 
@@ -170,7 +171,15 @@ impl World {
                 // A copy that was taken during the restore shares its hold on the backup, and either may have released it.
                 let mut forks = self.clusters.iter().filter_map(|cluster| cluster.fork);
                 let is_copied = forks.any(|fork| fork.cluster == change.step.on && fork.ts > change.started);
-                self.must_restore(restore, change.keys, is_unfinished && !is_copied)
+                // A command that was killed before its first change leaves only its lease.
+                let has_begun = self.clusters[on]
+                    .jobs()
+                    .await?
+                    .unfinished
+                    .iter()
+                    .any(|job| job.kind == RESTORE);
+                let is_bound = is_unfinished && (has_begun || !restore.is_to_latest());
+                self.must_restore(restore, change.keys, is_bound && !is_copied)
             }
             Goal::Flashback { to, is_possible } => is_unfinished || (*is_possible && self.clusters[on].past.collected <= *to),
         };

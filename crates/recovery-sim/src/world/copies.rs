@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use recovery::Site;
+use recovery::owner::Takeover;
 use recovery::schedules::Link;
 
 use super::cluster::{Cluster, site};
@@ -91,6 +92,7 @@ impl World {
         (directory.promises, directory.lineage) = Default::default();
         if takeover.is_some() && is_decisive {
             directory.owner = Some(on);
+            directory.has_rival = takeover == Some(Takeover::Uncontested) && directory.users.len() > 1;
             directory.lineage.push(Point { cluster: on, ts });
         }
         Ok(())

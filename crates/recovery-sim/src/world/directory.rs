@@ -24,6 +24,8 @@ pub struct Directory {
     pub users: BTreeSet<usize>,
     /// The cluster whose jobs must work. There is none if the model cannot tell which of several has won.
     pub owner: Option<usize>,
+    /// The owner's claim was uncontested, so a copy that writes later still disputes the directory.
+    pub has_rival: bool,
     /// The points of the log that its follower has reported as restorable.
     pub promises: Vec<Point>,
     /// A restore to a time must return data of a cluster that has all these in its past.

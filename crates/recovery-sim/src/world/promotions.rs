@@ -43,6 +43,10 @@ impl World {
         let is_due = matches!(pair.phase, Phase::Following | Phase::Switching);
         if is_due {
             self.finish_change(pair.source).await?;
+            // A restore from a damaged directory may never finish, and a switchover refuses to start until it has.
+            if self.clusters[pair.source].change.is_some() && self.directories.iter().any(|directory| directory.is_damaged) {
+                return Ok(());
+            }
             self.supervise_standby().await?;
             (self.pair_mut().phase, self.clusters[pair.source].role) = (Phase::Switching, Role::Fenced);
         }

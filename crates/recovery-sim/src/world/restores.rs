@@ -35,6 +35,10 @@ pub struct Restore {
 }
 
 impl Restore {
+    pub fn is_to_latest(&self) -> bool {
+        self.to_time == Some(Target::Latest)
+    }
+
     /// Runs the command, and keeps what it restores in `announced`.
     pub async fn run(
         &self,
@@ -174,7 +178,7 @@ impl World {
                 (is_unshared && is_unfinished)
                     || ((is_unshared || directory.promises.contains(&point)) && is_unbroken_since(since))
             }
-            Some(Target::Ts(_)) => {
+            Some(Target::Ts(_) | Target::Snapshot(_)) => {
                 let earlier = directory.promises.iter().rfind(|promise| promise.ts <= point.ts);
                 let is_promised = earlier.is_some_and(|promise| promise.ts == point.ts || is_unbroken_since(promise.ts));
                 // The log has a gap for the keys of a standby.
