@@ -44,7 +44,7 @@ Examples:
   ferrite server --join 127.0.0.1:2379 --data-dir store-2 --addr 127.0.0.1:20161 --status-addr 127.0.0.1:20181
       A second store for it. With three, every region has three replicas.
 
-  ferrite server --role pd
+  ferrite server --role pd --status-addr 127.0.0.1:20181
   ferrite server --role store --join 127.0.0.1:2379
       PD and a store in separate processes.
 
