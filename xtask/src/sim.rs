@@ -19,6 +19,7 @@ use crate::workspace::{self, Profile};
 ///   cargo xtask sim apps --seeds 1000        the Rust client's retries, batches and TTLs under those faults
 ///   cargo xtask sim append --seed 51f2       replay one seed of one workload
 ///   cargo xtask sim --inject                check that every injected bug is caught
+///   cargo xtask sim --inject --rates         measure the share of new seeds that catch each one
 ///
 /// Each run draws new seeds, unless --start names the first one. A failure prints the command that replays it.
 #[derive(clap::Args)]

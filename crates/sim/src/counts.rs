@@ -34,6 +34,7 @@ pub fn sites(workload: Workload) -> Vec<&'static str> {
         Workload::Rollback => ROLLBACK.to_vec(),
         Workload::Leases => LEASES.to_vec(),
         Workload::Links => LINKS.to_vec(),
+        Workload::Races => RACES.to_vec(),
         Workload::Feeds => FEEDS.to_vec(),
         Workload::Apps => APPS.to_vec(),
         Workload::Flashback => FLASHBACK.to_vec(),
@@ -59,6 +60,18 @@ const LEASES: &[&str] = &[
     "partition_one_way",
     "restart",
     "hibernates",
+];
+
+const RACES: &[&str] = &[
+    "merge_ok",
+    "split_ok",
+    "ingested",
+    "ingest_overtaken_by_epoch",
+    "crash_of_all",
+    "crash_ahead_of_log",
+    "crash_at_vote",
+    "failed_snapshot_remove",
+    "transfer_began",
 ];
 
 const ROLLBACK: &[&str] = &[

@@ -5,7 +5,6 @@ use crate::options::Workload;
 /// A seed that shows each of the rarer bugs, which saves minutes of searching. When a change to the simulator moves one, the search
 /// continues from there.
 const FIRST_SEEDS: &[(&str, u64)] = &[
-    ("apply-twice-after-snapshot", 51),
     ("blob-freed-under-snapshot", 4),
     ("commit-after-expiry", 14),
     ("commit-ts-missing", 64),
@@ -14,39 +13,27 @@ const FIRST_SEEDS: &[(&str, u64)] = &[
     ("election-ignores-sync-time", 13),
     ("expired-lock-awaited", 87),
     ("expiry-uncovers-older-value", 12),
-    ("fair-insert-unchecked", 113),
-    ("fair-lock-not-taken", 120),
     ("feed-ignores-wakes", 52),
     ("feed-resolves-past-locks", 5),
     ("filter-sees-deleted-pairs", 7),
     ("hibernation-needs-all", 1),
     ("ingest-over-epoch", 120),
-    ("ingested-file-removed-before-sync", 2520),
-    ("leader-counts-unsynced", 187),
     ("lease-from-echo-arrival", 5),
-    ("lease-over-pause", 405),
-    ("lease-over-split", 1321),
     ("lease-until-wake", 7),
     ("lost-lock-fails-assertion", 60),
-    ("max-ts-forgotten", 238),
-    ("merge-over-epoch", 2359),
     ("merge-without-all", 80),
     ("min-commit-ts-ignored", 93),
     ("newest-version-collected", 26),
     ("pd-ids-not-reserved", 31),
     ("pd-lease-ignored", 3),
     ("pd-vote-after-restart", 11),
-    ("primary-rollback-erased", 66),
     ("pushed-commit-not-validated", 16),
     ("read-during-flashback", 35),
-    ("read-index-without-quorum", 218),
     ("safe-ts-past-locks", 7),
     ("snapshot-removed-before-sync", 98),
     ("split-reopens-region", 183),
     ("tso-bound-not-persisted", 10),
     ("unsettled-batch-released", 25),
-    ("vote-before-persist", 25),
-    ("write-over-split", 73),
 ];
 
 /// An injected bug.
@@ -100,11 +87,20 @@ impl Bug {
     /// Returns the workload that must expose the bug.
     pub fn workload(self) -> Workload {
         match self {
-            // This bug is rare, and the append workload exposes it soonest.
-            Bug::Raft(raftstore::injected_bugs::Bug::MergeOverEpoch) => Workload::Append,
             Bug::Raft(
-                raftstore::injected_bugs::Bug::IngestOverEpoch | raftstore::injected_bugs::Bug::IngestedFileRemovedBeforeSync,
-            ) => Workload::Elastic,
+                raftstore::injected_bugs::Bug::ApplyTwiceAfterSnapshot
+                | raftstore::injected_bugs::Bug::IngestedFileRemovedBeforeSync
+                | raftstore::injected_bugs::Bug::LeaderCountsUnsynced
+                | raftstore::injected_bugs::Bug::LeaseOverSplit
+                | raftstore::injected_bugs::Bug::MergeOverEpoch
+                | raftstore::injected_bugs::Bug::ReadIndexWithoutQuorum
+                | raftstore::injected_bugs::Bug::VoteBeforePersist
+                | raftstore::injected_bugs::Bug::WriteOverSplit,
+            )
+            | Bug::Txn(txn::injected_bugs::Bug::MaxTsForgotten | txn::injected_bugs::Bug::PrimaryRollbackErased) => {
+                Workload::Races
+            }
+            Bug::Raft(raftstore::injected_bugs::Bug::IngestOverEpoch) => Workload::Elastic,
             Bug::Raft(raftstore::injected_bugs::Bug::ElectionsNotPaced | raftstore::injected_bugs::Bug::HibernationNeedsAll)
             | Bug::Pd(pd::injected_bugs::Bug::IdsNotBatched) => Workload::Overload,
             Bug::Raft(raftstore::injected_bugs::Bug::SplitReopensRegion)
@@ -115,6 +111,7 @@ impl Bug {
             Bug::Raft(
                 raftstore::injected_bugs::Bug::LeaseFromEchoArrival
                 | raftstore::injected_bugs::Bug::LeaseFromMinority
+                | raftstore::injected_bugs::Bug::LeaseOverPause
                 | raftstore::injected_bugs::Bug::LeaseUntilWake,
             ) => Workload::Leases,
             Bug::Raft(_) => Workload::All,
@@ -131,9 +128,12 @@ impl Bug {
             Bug::Pd(pd::injected_bugs::Bug::TsoBoundNotPersisted) => Workload::Txn,
             Bug::Pd(_) => Workload::Members,
             Bug::Storage(storage::injected_bugs::Bug::SwapWithoutLatch) => Workload::Append,
-            Bug::Txn(txn::injected_bugs::Bug::LatePrewriteLocksAgain | txn::injected_bugs::Bug::LostLockFailsAssertion) => {
-                Workload::Rows
-            }
+            Bug::Txn(
+                txn::injected_bugs::Bug::FairInsertUnchecked
+                | txn::injected_bugs::Bug::FairLockNotTaken
+                | txn::injected_bugs::Bug::LatePrewriteLocksAgain
+                | txn::injected_bugs::Bug::LostLockFailsAssertion,
+            ) => Workload::Rows,
             Bug::Txn(_) | Bug::Storage(_) | Bug::SecondaryBeforePrimary => Workload::Txn,
         }
     }

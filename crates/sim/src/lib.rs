@@ -27,6 +27,7 @@ pub mod observer;
 pub mod options;
 pub mod placement;
 pub mod queue;
+pub mod rate;
 pub mod rng;
 pub mod routes;
 pub mod run;

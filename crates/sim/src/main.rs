@@ -9,6 +9,7 @@ use clap::Parser;
 use sim::campaign::{Plan, campaign, goals};
 use sim::injected_bugs::Bug;
 use sim::options::{Options, Workload};
+use sim::rate::Rate;
 use sim::run::{Report, Task, run};
 
 /// Simulate clusters on one thread under virtual time, each from a seed, and check the clients' histories.
@@ -39,6 +40,9 @@ struct Args {
     /// Inject a bug, which must be caught. Without a name, inject each bug in turn.
     #[arg(long = "inject", alias = "planted", value_name = "BUG", num_args = 0..=1, default_missing_value = "all")]
     injected: Option<String>,
+    /// With `--inject`: measures the share of new seeds that catch each bug. It takes up to `--seeds`, by default 1,000.
+    #[arg(long, requires = "injected", conflicts_with_all = ["seed", "twice"])]
+    rates: bool,
     /// Runs every seed twice and compares the two runs.
     #[arg(long)]
     twice: bool,
@@ -66,6 +70,7 @@ fn main() -> ExitCode {
         Ok(bugs) => {
             let met = match args.seed {
                 Some(seed) => run_one(&args, seed, bugs.first().copied().flatten()),
+                None if args.rates => print_rates(&args, bugs.into_iter().flatten()),
                 // Run every bug, even if an earlier one was not caught.
                 None => {
                     let met: Vec<bool> = bugs.into_iter().map(|bug| run_many(&args, bug)).collect();
@@ -129,8 +134,32 @@ fn run_one(args: &Args, seed: u64, injected: Option<Bug>) -> bool {
     report.failure.is_none() != injected.is_some()
 }
 
-fn run_many(args: &Args, injected: Option<Bug>) -> bool {
+fn jobs(args: &Args) -> u64 {
     let cores = std::thread::available_parallelism().map_or(1, |cores| cores.get() as u64);
+    args.jobs.unwrap_or(cores)
+}
+
+fn print_rates(args: &Args, bugs: impl Iterator<Item = Bug>) -> bool {
+    let (start, mut met) = (first_seed(args, None), true);
+    for bug in bugs {
+        let workload = workload(args, Some(bug));
+        let rate = Rate::measure(Plan {
+            start,
+            seeds: args.seeds.unwrap_or(Rate::SEEDS),
+            time_limit: None,
+            jobs: jobs(args),
+            workload,
+            injected: Some(bug),
+            twice: false,
+        });
+        println!("{:36} {:10} {rate}", bug.name(), workload.name());
+        rate.unrelated.iter().for_each(|report| print_failure(workload, report));
+        met &= rate.passes();
+    }
+    met
+}
+
+fn run_many(args: &Args, injected: Option<Bug>) -> bool {
     let time_limit = args.seconds.map(|seconds| Duration::from_secs(seconds.into()));
     let default_seeds = match (time_limit, injected) {
         (Some(_), _) => u64::MAX,
@@ -141,7 +170,7 @@ fn run_many(args: &Args, injected: Option<Bug>) -> bool {
         start: first_seed(args, injected),
         seeds: args.seeds.unwrap_or(default_seeds),
         time_limit,
-        jobs: args.jobs.unwrap_or(cores),
+        jobs: jobs(args),
         workload: workload(args, injected),
         injected,
         twice: args.twice,

@@ -1,10 +1,11 @@
-//! The parameters of a run. `swarm`, `combined`, `apps`, `links` and `progress` draw them from a seed.
+//! The parameters of a run. `swarm`, `combined`, `apps`, `links`, `progress` and `races` draw them from a seed.
 
 mod apps;
 mod combined;
 mod display;
 mod links;
 mod progress;
+mod races;
 mod swarm;
 mod workload;
 

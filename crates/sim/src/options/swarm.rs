@@ -81,6 +81,7 @@ impl Options {
             Workload::Rollback => Options::swarm_rollback(seed),
             Workload::Links => Options::swarm_links(seed),
             Workload::Leases => Options::swarm_leases(seed),
+            Workload::Races => Options::swarm_races(seed),
             Workload::Rows => Options::swarm_transactional(seed).with_late_prewrites(),
             Workload::Flashback => Options::swarm_transactional(seed).splitting_often(),
             _ if workload.is_transactional() => Options::swarm_transactional(seed),

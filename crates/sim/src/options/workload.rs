@@ -49,6 +49,8 @@ pub enum Workload {
     /// Directed links between nodes stay broken, and transactions, batches and watches must go on. 80 seeds cover all states of
     /// three nodes.
     Links,
+    /// Each seed repeats one race in a healthy cluster, such as that of a merge with a split of its target.
+    Races,
 }
 
 impl Workload {
@@ -75,6 +77,7 @@ impl Workload {
             Workload::Rollback => "rollback",
             Workload::Leases => "leases",
             Workload::Links => "links",
+            Workload::Races => "races",
         }
     }
 
@@ -87,6 +90,7 @@ impl Workload {
             Workload::Apps => Workload::under_apps(seed).of_seed(seed),
             Workload::Progress => Workload::under_progress(seed).of_seed(seed),
             Workload::Links => Workload::Txn,
+            Workload::Races => Workload::under_races(seed),
             one => one,
         }
     }
@@ -112,6 +116,7 @@ impl Workload {
                 | Workload::Progress
                 | Workload::Rollback
                 | Workload::Leases
+                | Workload::Races
         )
     }
 }
