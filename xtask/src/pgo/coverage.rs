@@ -82,8 +82,8 @@ mod tests {
     use crate::workspace;
 
     /// Test support, and crates that do no work of their own for a client's request.
-    const EXCEPTIONS: &str = "config-file ctl dashboard ferrite history http-guard issuer recovery recovery-sim rocksdb-table sim sync \
-         test-cluster test-pd testkit";
+    const EXCEPTIONS: &str = "config-file ctl dashboard ferrite history http-guard issuer platform recovery recovery-sim rocksdb-table \
+         sim sync test-cluster test-pd testkit";
 
     #[test]
     fn a_path_needs_a_frequent_function_of_its_own() {
