@@ -38,6 +38,10 @@ fn only_an_unoptimized_server_names_the_install_command() {
 #[test]
 #[cfg(target_os = "linux")]
 fn a_profile_is_rejected_after_the_binary_was_replaced() {
+    // The POSIX path has no heap profiles.
+    if !testkit::has_or_skip(testkit::Capability::LinuxPath) {
+        return;
+    }
     // A hard link must be on the binary's file system.
     let built = std::path::Path::new(test_cluster::ferrite());
     let dir = tempfile::tempdir_in(built.parent().unwrap()).unwrap();
