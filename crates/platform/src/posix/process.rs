@@ -26,7 +26,7 @@ pub fn raise_descriptor_limit() -> io::Result<()> {
     Ok(raise(DESCRIPTORS_WANTED).or_else(|_| raise(DESCRIPTORS_SAFE))?)
 }
 
-/// `nice` would slow the whole process down for good.
+/// `nice` would permanently slow down the whole process.
 pub fn lower_thread_priority(_niceness: i32) {}
 
 pub fn schedule_in_batches() -> io::Result<()> {
