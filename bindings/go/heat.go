@@ -35,9 +35,9 @@ type hotSubject struct {
 
 // A streak has the most frequent subject of its slot, by Boyer and Moore's majority vote.
 type streak struct {
-	hash    uint64
-	commits int
-	since   time.Time
+	hash      uint64
+	commits   int
+	nextProbe time.Time
 }
 
 // firstHot returns the position of the first hot subject or -1, and whether some runs only read it.
@@ -85,15 +85,15 @@ func (h *heat) onCommit(subject string, attempt time.Duration) (isProbeDue bool)
 	defer h.mu.Unlock()
 	slot := &h.streaks[hash%heatSubjectsMax]
 	if slot.commits == 0 {
-		slot.hash, slot.since = hash, time.Now()
+		slot.hash = hash
 	}
 	if slot.hash != hash {
 		slot.commits--
 		return false
 	}
 	slot.commits = min(slot.commits+1+int(attempt/timePerCommit), turnProbeCommits)
-	if isProbeDue = slot.commits == turnProbeCommits && time.Since(slot.since) >= turnProbeInterval; isProbeDue {
-		slot.commits = 0
+	if isProbeDue = slot.commits == turnProbeCommits && !time.Now().Before(slot.nextProbe); isProbeDue {
+		slot.commits, slot.nextProbe = 0, time.Now().Add(turnProbeInterval)
 	}
 	return isProbeDue
 }

@@ -40,10 +40,14 @@ type turn struct {
 	granted, ended, passedOn chan struct{}
 }
 
-type turnRequest struct {
+type turnPlace struct {
 	Key    blob   `json:"key"`
 	Ticket string `json:"ticket,omitempty"`
-	TermMs int64  `json:"term_ms,omitempty"`
+}
+
+type turnRequest struct {
+	turnPlace
+	TermMs int64 `json:"term_ms"`
 }
 
 type turnResponse struct {
@@ -86,7 +90,7 @@ func (t *turns) serve(subject string) {
 		}
 		if response.Ticket != "" {
 			// After an error, the turn expires.
-			_ = t.post("end-turn", turnRequest{Key: blob(subject), Ticket: response.Ticket}, new(struct{}))
+			_ = t.post("end-turn", turnPlace{Key: blob(subject), Ticket: response.Ticket}, new(struct{}))
 		}
 		t.mu.Lock()
 		if isEmpty = len(t.queues[subject]) == 0; isEmpty {
@@ -104,11 +108,12 @@ func (t *turns) beginRound(subject string) (round []*turn, response turnResponse
 		t.queues[subject] = slices.DeleteFunc(t.queues[subject], func(waiter *turn) bool { return isClosed(waiter.ended) })
 		round = slices.Clone(t.queues[subject])
 		t.mu.Unlock()
-		term := termMin
+		// Without a waiter this is a probe. Its result must not wait, because the client's runs keep winning until then.
+		var term time.Duration
 		for _, waiter := range round {
 			term = max(term, waiter.term)
 		}
-		request := turnRequest{Key: blob(subject), Ticket: response.Ticket, TermMs: term.Milliseconds()}
+		request := turnRequest{turnPlace{Key: blob(subject), Ticket: response.Ticket}, term.Milliseconds()}
 		if response.Waited && len(round) == 0 || t.post("turn", request, &response) != nil || !response.Waited {
 			break
 		}
@@ -130,7 +135,7 @@ func (t *turns) grant(first *turn, hasClientWaited bool) {
 	t.queues[first.subject] = t.queues[first.subject][1:]
 }
 
-func (t *turns) post(route string, request turnRequest, response any) error {
+func (t *turns) post(route string, request, response any) error {
 	return t.transport.post(context.Background(), within(turnRequestTimeout), route, request, response)
 }
 

@@ -293,7 +293,12 @@ paths:
               properties:
                 key: {$ref: "#/components/schemas/Bytes"}
                 ticket: {$ref: "#/components/schemas/Timestamp"}
-                term_ms: {type: integer, minimum: 1, maximum: 10000, default: 1000, description: When the turn ends by itself.}
+                term_ms:
+                  type: integer
+                  minimum: 0
+                  maximum: 10000
+                  default: 1000
+                  description: When the turn ends by itself. With 0, the request does not wait, and shows whether the turn is taken.
       responses:
         "200":
           description: Unless the turn is granted, repeat the request with the ticket, which keeps your place in the queue.

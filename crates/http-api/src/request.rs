@@ -155,7 +155,7 @@ fn watch(fields: &mut Fields) -> Result<Operation, Failure> {
 
 fn turn(fields: &mut Fields) -> Result<Operation, Failure> {
     let (key, ticket) = (fields.required("key", key)?, fields.optional("ticket", timestamp)?);
-    let term_ms = fields.optional("term_ms", |ms| within(ms, 1..=TERM_MS_MAX))?;
+    let term_ms = fields.optional("term_ms", |ms| within(ms, 0..=TERM_MS_MAX))?;
     let term = Duration::from_millis(term_ms.unwrap_or(TERM_MS_DEFAULT));
     Ok(Operation::Turn { key, ticket, term })
 }

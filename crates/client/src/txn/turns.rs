@@ -154,7 +154,8 @@ impl Core {
                 let waiters = &mut turns.queue(subject).waiters;
                 waiters.retain(|waiter| !waiter.grant.is_closed());
                 round.runs = waiters.len();
-                waiters.iter().map(|waiter| waiter.term).max().unwrap_or(TERM_MIN)
+                // Without a waiter this is a probe. Its result must not wait, because the client's runs keep winning until then.
+                waiters.iter().map(|waiter| waiter.term).max().unwrap_or_default()
             };
             if round.has_waited && round.runs == 0 {
                 return round;

@@ -37,7 +37,7 @@ struct Hot {
 struct Streak {
     hash: u64,
     commits: u32,
-    since: MonoTime,
+    next_probe: MonoTime,
 }
 
 impl Heat {
@@ -78,7 +78,7 @@ impl Heat {
         let hash = hasher.finish();
         let streak = self.streaks.entry(hash as usize % SUBJECTS_MAX).or_default();
         if streak.commits == 0 {
-            (streak.hash, streak.since) = (hash, now);
+            streak.hash = hash;
         }
         if streak.hash != hash {
             streak.commits -= 1;
@@ -86,9 +86,9 @@ impl Heat {
         }
         let further = now.since(began).div_duration_f32(TIME_PER_COMMIT) as u32;
         streak.commits = PROBE_COMMITS.min(further.saturating_add(streak.commits + 1));
-        let is_due = streak.commits == PROBE_COMMITS && now >= streak.since + PROBE_INTERVAL;
+        let is_due = streak.commits == PROBE_COMMITS && now >= streak.next_probe;
         if is_due {
-            streak.commits = 0;
+            (streak.commits, streak.next_probe) = (0, now + PROBE_INTERVAL);
         }
         is_due
     }
@@ -115,10 +115,17 @@ mod tests {
     }
 
     #[test]
-    fn a_slow_winner_probes_at_its_second_commit() {
+    fn a_slow_winner_probes_after_fewer_commits() {
         let mut heat = Heat::default();
-        let probes = [0, 500].map(|began| heat.on_commit(&"a".into(), at(began), at(began + 500)));
+        let probes = [0, 200].map(|began| heat.on_commit(&"a".into(), at(began), at(began + 200)));
         assert_eq!(probes, [false, true]);
+    }
+
+    #[test]
+    fn the_first_probe_of_a_fast_winner_does_not_wait_for_the_interval() {
+        let mut heat = Heat::default();
+        let probes = (1..=100).filter(|_| heat.on_commit(&"a".into(), at(0), at(0)));
+        assert_eq!(Vec::from_iter(probes), [PROBE_COMMITS]);
     }
 
     #[test]
@@ -130,6 +137,6 @@ mod tests {
             assert!(!heat.on_commit(unique, at(millis), at(millis)));
             probes += u32::from(heat.on_commit(&"a".into(), at(millis), at(millis)));
         }
-        assert_eq!((probes, heat.hot.len()), (4, SUBJECTS_MAX));
+        assert_eq!((probes, heat.hot.len()), (5, SUBJECTS_MAX));
     }
 }

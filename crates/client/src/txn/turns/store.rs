@@ -35,7 +35,7 @@ pub struct TurnReply {
 
 impl TxnClient {
     /// For Ferrite's HTTP API: waits briefly for the turn of `subject`, which then lasts for `term`. If it is not granted, repeat
-    /// the request with the ticket to keep the place in the queue.
+    /// the request with the ticket to keep the place in the queue. A term of zero is a probe, which does not wait.
     #[doc(hidden)]
     pub async fn request_turn(&self, subject: Bytes, ticket: Option<Ts>, term: Duration) -> Result<TurnReply, Error> {
         let subject = self.core.router.form.wire(subject);
@@ -68,6 +68,9 @@ impl Core {
         let mut request = lock_request(key_of(subject), ticket, now, WAIT_MAX + term.min(TERM_MAX));
         if is_first && self.lock_turn(call, request.clone()).await?.is_none() {
             return Ok(reply(true, false));
+        }
+        if term.is_zero() {
+            return Ok(reply(false, true));
         }
         runtime::reach("turn_awaited");
         request.wait_timeout = WAIT_MAX.min(call.left() / 2).as_millis().max(1) as i64;

@@ -29,6 +29,7 @@ async fn competing_runs_starve_neither_each_other_nor_a_lease() {
     check_fairness(&clients, "counter", Isolation::Serializable).await;
     check_fairness(&clients, "jobs/", Isolation::Serializable).await;
     check_fairness(&clients, "mail/", Isolation::Snapshot).await;
+    check_winner(&clients[0], &clients[1]).await;
     check_dead_holder(&clients[0]).await;
     check_reader_of_lease(&clients[0].with_isolation(Isolation::Serializable)).await;
 }
@@ -82,6 +83,18 @@ async fn check_fairness(clients: &[TxnClient], subject: &'static str, isolation:
         "{subject}: {commits:?}"
     );
     assert!(attempts.iter().sum::<i64>() < 2 * COMMITS, "{subject}: {attempts:?}");
+}
+
+/// A client without conflicts yields to the holder of a turn after a few commits, however fast the machine is.
+async fn check_winner(winner: &TxnClient, holder: &TxnClient) {
+    must_apply(winner, Mutation::put("won", "0")).await;
+    let turn = holder.request_turn("won".into(), None, HOUR).await.unwrap();
+    assert!(turn.is_granted);
+    let run = async || winner.run(async |txn| advance(txn, "won").await).await.unwrap();
+    while let Ok(commits) = tokio::time::timeout(Duration::from_secs(1), run()).await {
+        assert!(commits < COMMITS / 3, "the winner ignores the turn");
+    }
+    holder.end_turn("won".into(), turn.ticket).await.unwrap();
 }
 
 /// A turn blocks no write, and passes on after its term.
