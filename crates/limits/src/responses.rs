@@ -15,7 +15,9 @@ use prometheus::IntGauge;
 use proto::kvrpcpb::KvPair;
 use tokio::sync::{Mutex, MutexGuard, Notify};
 
-use super::{LimitExceeded, RESPONSE_BUDGET_BYTES, RESPONSE_BYTES_MAX, RESPONSES_WAITING_MAX, SMALL_RESPONSE_BYTES};
+use super::{
+    BATCH_RESPONSE_BYTES, LimitExceeded, RESPONSE_BUDGET_BYTES, RESPONSE_BYTES_MAX, RESPONSES_WAITING_MAX, SMALL_RESPONSE_BYTES,
+};
 
 /// Responses up to this size are not counted, because a stream has at most about a thousand pending.
 const UNCOUNTED_BYTES: usize = 2 << 10;
@@ -109,6 +111,12 @@ impl Share {
             share.grow(bytes);
         }
         share
+    }
+
+    /// Returns true if this is a small response that should be dropped: the budget is used up, and the client has fallen behind
+    /// by `unread` responses. Nothing else limits small responses that were started before their size was known.
+    pub fn is_excess(&self, unread: usize) -> bool {
+        self.bytes <= SMALL_RESPONSE_BYTES && self.bytes * unread >= BATCH_RESPONSE_BYTES && !self.budget.has_capacity_for(0)
     }
 
     fn empty(budget: &'static Budget) -> Share {
@@ -238,6 +246,21 @@ mod tests {
         drop(second.await.expect("the memory is free"));
         drop(third.await.expect("the turn is free"));
         assert_eq!((budget.held.get(), budget.waiting.get()), (0, 0));
+    }
+
+    #[test]
+    fn small_responses_are_dropped_only_beyond_the_budget_and_for_a_client_that_is_behind() {
+        let budget = budget(MIB);
+        let share = |bytes| {
+            let mut share = Share::empty(budget);
+            share.grow(bytes);
+            share
+        };
+        let small = share(SMALL_RESPONSE_BYTES);
+        assert!(!small.is_excess(1000));
+        let large = share(MIB);
+        assert_eq!([3, 4].map(|unread| small.is_excess(unread)), [false, true]);
+        assert!(!large.is_excess(1000), "it has waited for its turn");
     }
 
     #[tokio::test]

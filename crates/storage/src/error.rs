@@ -153,7 +153,8 @@ fn corrupt_replica() -> WireError {
     of_region(kv::Error::Busy { reason }, OpKind::Read)
 }
 
-fn response_budget_exhausted() -> WireError {
+/// Makes the client retry a read whose response has no memory.
+pub fn response_budget_exhausted() -> WireError {
     of_region(
         kv::Error::Busy {
             reason: RESPONSES_BUSY_REASON,

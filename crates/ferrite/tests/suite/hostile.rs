@@ -161,7 +161,10 @@ async fn memory_of_unread_responses_is_bounded() {
         for _ in 0..streams {
             unread.push(batched.batch_commands(gets(&scan, key)).await.expect("its headers come"));
         }
-        must_hold(&cluster, streams * message_bytes * 3 / 4..=streams * 4 * message_bytes).await;
+        // On the POSIX path, these gets wait for another thread as cold ones do, so all of them start before any size is known.
+        let of_waiting_gets = if platform::IS_LINUX { 0 } else { RESPONSE_BUDGET_BYTES };
+        let most = streams * 4 * message_bytes + of_waiting_gets;
+        must_hold(&cluster, streams * message_bytes * 3 / 4..=most).await;
         drop(unread);
         must_hold(&cluster, 0..=0).await;
     }

@@ -300,9 +300,14 @@ impl<S: Stream<Item = Result<Metered, Status>> + Unpin> Stream for BatchCommands
     }
 }
 
-fn send(sender: &mpsc::Sender<Waiting>, outcome: Outcome, is_lock: bool) {
+fn send(sender: &mpsc::Sender<Waiting>, mut outcome: Outcome, is_lock: bool) {
     let bytes = |answer: &Answer| answer.response.as_ref().map_or(0, Response::encoded_len) + answer.pairs.encoded_len();
-    let share = Share::of(outcome.1.as_ref().map_or(0, bytes));
+    let mut share = Share::of(outcome.1.as_ref().map_or(0, bytes));
+    if share.is_excess(sender.max_capacity() - sender.capacity())
+        && let Some(busy) = outcome.1.as_ref().ok().and_then(dispatch::busy_instead_of)
+    {
+        (outcome.1, share) = (Ok(busy), Share::of(0));
+    }
     // The channel has capacity for every command, so sending fails only if the client has disconnected.
     let _sent = sender.try_send(Waiting {
         outcome,

@@ -10,7 +10,7 @@ use proto::kvrpcpb::{GcResponse, ImportResponse, KeyError, RawCoprocessorRespons
 use proto::tikvpb::batch_commands_request::request::Cmd as Request;
 use proto::tikvpb::batch_commands_response::response::Cmd as Response;
 use proto::tikvpb::{BatchCommandsEmptyRequest, BatchCommandsEmptyResponse};
-use storage::error::WireError;
+use storage::error::{WireError, response_budget_exhausted};
 use tonic::{Code, Status};
 
 use crate::service::Arrival;
@@ -128,6 +128,24 @@ impl Dispatcher<'_> {
         };
         Box::pin(async move { respond(handlers.guarded(caller, request, arrival).await) })
     }
+}
+
+/// Returns a retryable error to send in place of the answer to a read. The results of other commands must be delivered.
+pub fn busy_instead_of(answer: &Answer) -> Option<Answer> {
+    fn busy<R: Reply>() -> R {
+        R::failed(response_budget_exhausted())
+    }
+    let response = match answer.response.as_ref()? {
+        Response::Get(_) => Response::Get(busy()),
+        Response::BatchGet(_) => Response::BatchGet(busy()),
+        Response::Scan(_) => Response::Scan(busy()),
+        Response::RawGet(_) => Response::RawGet(busy()),
+        Response::RawBatchGet(_) => Response::RawBatchGet(busy()),
+        Response::RawScan(_) => Response::RawScan(busy()),
+        Response::Coprocessor(_) => Response::Coprocessor(busy()),
+        _ => return None,
+    };
+    Some(Answer::from(Some(response)))
 }
 
 /// A rejection is a response, because a status would end the other commands of the stream.
