@@ -1,27 +1,28 @@
 //! `nightly`: runs everything that CI leaves out, and saves each step's result so that a run can resume.
 
+mod run;
 mod steps;
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::Stdio;
 
 use anyhow::{Context, Result};
-use serde_json::{Value, json};
+use serde_json::json;
 
+use self::run::Run;
 use self::steps::Step;
 use crate::scope::Scope;
-use crate::stage::{self, Outcome};
+use crate::stage::Outcome;
 use crate::{seed, workspace};
-
-const STATE: &str = "run.json";
 
 /// Run everything that CI leaves out, with new seeds. Requires root, and takes hours.
 ///
 ///   cargo xtask nightly --list              the steps and their commands
 ///   cargo xtask nightly sim cluster/bank    a group of steps, and one more step
 ///   cargo xtask nightly --resume            the steps of the last run that have not passed
+///   cargo xtask nightly --resume sim        only some of those; several such commands can run at once
 ///
 /// Every step runs even if an earlier one fails. Its output goes to a file in target/nightly, and the
 /// table of results to standard output. As in CI, a test that is skipped fails its step, unless
@@ -44,27 +45,12 @@ pub struct Args {
     /// Print the Rust tests and the pages that CI leaves out, and run nothing.
     #[arg(long, exclusive = true)]
     left_out: bool,
-    /// Continue the last run, with its steps and its seed.
-    #[arg(long, exclusive = true)]
+    /// Continue the last run, with its seed.
+    #[arg(long, conflicts_with_all = ["seed", "list"])]
     resume: bool,
     /// The seed of all steps [default: a new one, which is printed].
     #[arg(long)]
     seed: Option<u32>,
-}
-
-struct Run {
-    dir: PathBuf,
-    seed: u64,
-    rows: Vec<Row>,
-}
-
-struct Row {
-    step: Step,
-    /// `None` while the step still has to run.
-    outcome: Option<Outcome>,
-    seconds: u64,
-    /// What the step has tested. A run can resume after a fix.
-    commit: String,
 }
 
 pub fn run(args: &Args) -> Result<bool> {
@@ -86,119 +72,23 @@ pub fn run(args: &Args) -> Result<bool> {
     let dir = workspace::target().join("nightly");
     fs::create_dir_all(&dir).with_context(|| format!("create {}", dir.display()))?;
     let lock = File::create(dir.with_extension("lock"))?;
-    lock.try_lock()
-        .with_context(|| format!("another run uses {}; wait until it ends", dir.display()))?;
-    let mut run = if args.resume {
-        Run::load(dir, &steps).context("there is no run to resume; start one without --resume")?
+    let in_use = || format!("another run uses {}; wait until it ends", dir.display());
+    let run = if args.resume {
+        lock.try_lock_shared().with_context(in_use)?;
+        Run::load(dir).context("there is no run to resume; start one without --resume")?
     } else {
-        Run::new(
+        lock.try_lock().with_context(in_use)?;
+        let run = Run::start(
             workspace::empty_dir(dir)?,
             args.seed.map_or_else(seed::draw, u64::from),
             &steps,
-        )
+        )?;
+        lock.lock_shared()?;
+        run
     };
-    let finished = run.finish(execute);
+    let finished = run.finish(&steps, execute);
     print!("{}", run.table());
     finished
-}
-
-impl Run {
-    fn new(dir: PathBuf, seed: u64, steps: &[Step]) -> Run {
-        let row = |&step| Row {
-            step,
-            outcome: None,
-            seconds: 0,
-            commit: String::new(),
-        };
-        Run {
-            dir,
-            seed,
-            rows: steps.iter().map(row).collect(),
-        }
-    }
-
-    /// Reads the saved run. Only the steps that have passed keep their outcome.
-    fn load(dir: PathBuf, steps: &[Step]) -> Result<Run> {
-        let path = dir.join(STATE);
-        let state: Value = serde_json::from_slice(&fs::read(&path).with_context(|| format!("read {}", path.display()))?)?;
-        let row = |&step: &Step| {
-            let saved = state["steps"].get(step.name)?;
-            Some(Row {
-                step,
-                outcome: (saved["passed"] == true).then_some(Outcome::Passed),
-                seconds: saved["seconds"].as_u64().unwrap_or(0),
-                commit: saved["commit"].as_str().unwrap_or_default().to_owned(),
-            })
-        };
-        let seed = state["seed"]
-            .as_u64()
-            .with_context(|| format!("{} has no seed", path.display()))?;
-        Ok(Run {
-            dir,
-            seed,
-            rows: steps.iter().filter_map(row).collect(),
-        })
-    }
-
-    fn save(&self) -> Result<()> {
-        let mut state = json!({ "seed": self.seed });
-        for row in &self.rows {
-            let passed = row.outcome == Some(Outcome::Passed);
-            state["steps"][row.step.name] = json!({ "passed": passed, "seconds": row.seconds, "commit": row.commit });
-        }
-        // A kill or a full disk must leave the previous state.
-        let (path, next) = (self.dir.join(STATE), self.dir.join("run.new"));
-        let saved = fs::write(&next, state.to_string()).and_then(|()| fs::rename(&next, &path));
-        saved.with_context(|| format!("write {}", path.display()))
-    }
-
-    /// Runs the remaining steps, and returns true if none has failed.
-    fn finish(&mut self, mut execute: impl FnMut(Step, u64, &Path) -> Result<Outcome>) -> Result<bool> {
-        self.save()?;
-        while let Some(index) = self.rows.iter().position(|row| row.outcome.is_none()) {
-            let (step, begin) = (self.rows[index].step, stage::now());
-            eprintln!(
-                "== {} ({} of {}): {}",
-                step.name,
-                index + 1,
-                self.rows.len(),
-                step.line(self.seed)
-            );
-            let commit = workspace::git(&["describe", "--always", "--dirty", "--exclude=*"]).unwrap_or_default();
-            self.rows[index] = Row {
-                step,
-                outcome: Some(execute(step, self.seed, &self.log(step))?),
-                seconds: begin.elapsed().as_secs(),
-                commit: commit.trim().to_owned(),
-            };
-            self.save()?;
-        }
-        Ok(self.rows.iter().all(|row| row.outcome != Some(Outcome::Failed)))
-    }
-
-    fn log(&self, step: Step) -> PathBuf {
-        self.dir.join(step.name.replace('/', "-")).with_extension("log")
-    }
-
-    fn table(&self) -> String {
-        let mut table = format!("{:20} {:8} {:>7}  {:14}  NOTE\n", "STEP", "RESULT", "SECONDS", "COMMIT");
-        for row in &self.rows {
-            let (result, note) = match &row.outcome {
-                None => ("not run", String::new()),
-                Some(Outcome::Passed) => ("passed", String::new()),
-                Some(Outcome::Failed) => ("FAILED", format!("see {}", self.log(row.step).display())),
-                Some(Outcome::Skipped(reason)) => ("skipped", reason.clone()),
-            };
-            table += format!(
-                "{:20} {result:8} {:>7}  {:14}  {note}",
-                row.step.name, row.seconds, row.commit
-            )
-            .trim_end();
-            table.push('\n');
-        }
-        let seconds: u64 = self.rows.iter().map(|row| row.seconds).sum();
-        format!("{table}{:29} {seconds:>7}  with --seed {}\n", "total", self.seed)
-    }
 }
 
 /// Returns the names of the groups. A step without a slash is a group of its own.
@@ -224,29 +114,6 @@ fn execute(step: Step, seed: u64, log: &Path) -> Result<Outcome> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn a_resumed_run_keeps_its_seed_and_selection_and_repeats_what_has_not_passed() {
-        let (dir, steps) = (tempfile::tempdir().unwrap(), steps::all());
-        let load = || Run::load(dir.path().into(), &steps);
-        assert!(load().is_err());
-        let mut outcomes = [Outcome::Failed, Outcome::Passed].into_iter();
-        let mut run = Run::new(dir.path().into(), 7, &steps[..3]);
-        assert!(run.finish(|_, _, _| outcomes.next().context("interrupted")).is_err());
-        for (line, result) in run.table().lines().skip(1).zip(["FAILED", "passed", "not run"]) {
-            assert!(line.contains(result), "{line}");
-        }
-
-        for outcome in [Outcome::Failed, Outcome::Passed] {
-            let mut ran = Vec::new();
-            let passed = load().unwrap().finish(|step, seed, _| {
-                ran.push((step.name, seed));
-                Ok(outcome.clone())
-            });
-            assert_eq!(passed.unwrap(), outcome == Outcome::Passed);
-            assert_eq!(ran, [(steps[0].name, 7), (steps[2].name, 7)]);
-        }
-    }
 
     #[test]
     fn the_groups_together_run_every_step_once() {
