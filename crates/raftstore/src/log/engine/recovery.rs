@@ -123,7 +123,9 @@ fn overwrite(dir: &Path, name: Name, parts: &[(u64, Vec<u8>)]) -> io::Result<()>
     let path = dir.join(name.to_string());
     let temporary = path.with_extension(engine::disk::NEW);
     let write = |file: &mut File| {
-        io::copy(&mut File::open(&path)?, file)?;
+        let mut original = File::open(&path)?;
+        file.set_permissions(original.metadata()?.permissions())?;
+        io::copy(&mut original, file)?;
         parts.iter().try_for_each(|(offset, bytes)| file.write_all_at(bytes, *offset))
     };
     Ok(durable::replace_with(&path, &temporary, &durable::overwriting(), write)?)
