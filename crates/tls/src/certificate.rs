@@ -186,13 +186,13 @@ fn days(year: i64, month: i64, day: i64) -> i64 {
 pub fn utc(seconds: i64) -> String {
     let (date, time) = (seconds.div_euclid(86_400), seconds.rem_euclid(86_400));
     // Search upwards from a lower bound of the year.
-    let year = (1970 + date / 366 - 1..)
+    let year = (1970 + (date / 365).min(date / 366) - 1..)
         .find(|&year| days(year + 1, 1, 1) > date)
         .unwrap_or(1970);
     let month = (1..12).find(|&month| days(year, month + 1, 1) > date).unwrap_or(12);
     let day = date - days(year, month, 1) + 1;
     let (hour, minute, second) = (time / 3_600, time / 60 % 60, time % 60);
-    format!("{year}-{month:02}-{day:02} {hour:02}:{minute:02}:{second:02} UTC")
+    format!("{year:04}-{month:02}-{day:02} {hour:02}:{minute:02}:{second:02} UTC")
 }
 
 #[cfg(test)]
@@ -247,6 +247,7 @@ mod tests {
         ] {
             assert_eq!(utc(seconds), text);
         }
+        assert_eq!(utc(days(1, 1, 1) * 86_400), "0001-01-01 00:00:00 UTC");
         assert_eq!(time((UTC_TIME, b"240229235959Z")), Some(1_709_251_199));
         assert_eq!(time((GENERALIZED_TIME, b"21000301000000Z")), Some(4_107_542_400));
         assert_eq!(time((UTC_TIME, b"241329235959Z")), None);
