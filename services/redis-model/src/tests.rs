@@ -69,14 +69,10 @@ fn words(numbers: std::ops::Range<usize>, word: impl Fn(usize) -> String) -> Str
 }
 
 async fn eventually(mut condition: impl FnMut() -> bool) {
-    let wait = async {
-        while !condition() {
-            tokio::time::sleep(Duration::from_millis(1)).await;
-        }
-    };
-    tokio::time::timeout(Duration::from_secs(60), wait)
-        .await
-        .expect("the condition becomes true");
+    let mut pauses = testkit::Wait::up_to(Duration::from_secs(60)).every_ms(1).pauses();
+    while !condition() {
+        tokio::time::sleep(pauses.next().expect("the condition becomes true")).await;
+    }
 }
 
 impl Handle {
