@@ -115,6 +115,20 @@ pub fn cargo_tool(name: &str, version: &str) -> Result<PathBuf> {
     conda(name, &format!("{name}={version}"))
 }
 
+/// Returns cargo-about, which conda-forge lacks. Its first use builds it.
+pub fn cargo_about() -> Result<PathBuf> {
+    let version = "0.9.3";
+    let dir = cached("cargo-about", version, |dir| {
+        let mut install = Command::new("cargo");
+        install.args(["install", "--locked", "--quiet", "--features=cli", "cargo-about"]);
+        // The full optimization takes longer than it saves.
+        install.envs([("CARGO_PROFILE_RELEASE_OPT_LEVEL", "1"), ("CARGO_PROFILE_RELEASE_LTO", "off")]);
+        install.args(["--version", version, "--root"]).arg(dir);
+        stage::must(install.env_remove("CARGO_TARGET_DIR"))
+    })?;
+    Ok(dir.join("bin/cargo-about"))
+}
+
 /// Returns lychee, which checks links.
 pub fn lychee() -> Result<PathBuf> {
     conda("lychee", "lychee=0.23.0")

@@ -1,11 +1,13 @@
 //! Generates the third-party notices in `packaging/notices`.
 //!
-//! `cargo tree` lists the crates of an artifact. The texts are the license files in those crates, at any depth, which covers the C
-//! libraries that they bundle. The list includes build dependencies, because some carry code that is linked in.
+//! `cargo tree` lists the crates of an artifact, and cargo-about selects their licenses and finds the texts. It knows only what a
+//! crate declares, so the other notices in each crate are added, such as those of a bundled C library. The list includes build
+//! dependencies, because some carry code that is linked in.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
 use anyhow::{Context, Result, bail, ensure};
 use clap::ValueEnum;
@@ -15,6 +17,7 @@ use super::licenses::{Contents, GO_MODULE, LICENSE};
 use super::{VERSION, files_below, read, write};
 use crate::stage::{self, Outcome};
 use crate::target::Target;
+use crate::tools;
 use crate::workspace::{self, SERVICES};
 
 const SERVER: &str = "ferrite-server";
@@ -38,16 +41,14 @@ const FILES: [(Contents, &[&str], &[&str]); 4] = [
         &["binary", "protocol", "server", "services"],
     ),
 ];
-/// How the name of a license file, or of a directory of them, starts.
-const NAMES: [&str; 7] = ["licence", "license", "unlicense", "copying", "copyright", "notice", "patents"];
+/// How the name of a license file, or of a directory of them, starts. cargo-about handles those in a crate's root.
+const LICENSE_NAMES: [&str; 4] = ["licence", "license", "unlicense", "copying"];
+/// The same for files that accompany a license.
+const NOTICE_NAMES: [&str; 3] = ["copyright", "notice", "patents"];
 /// Directories whose files reach no binary.
 const UNUSED_DIRS: [&str; 6] = ["assets", "contrib", "examples", "programs", "release", "tests"];
 /// Copyleft alternatives that we do not choose.
-const ALTERNATIVES: [(&str, &str); 3] = [
-    ("self_cell", "LICENSE-GPLv2"),
-    ("slog", "LICENSE-MPL2"),
-    ("zstd-sys", "zstd/COPYING"),
-];
+const ALTERNATIVES: [(&str, &str); 1] = [("zstd-sys", "zstd/COPYING")];
 /// Notices inside other files: the crate, the file, and the notice's first and last words.
 const EXCERPTS: [(&str, &str, &str, &str); 3] = [
     ("lua-src", "lua-5.1.5/lua.h", "* Copyright (C) 1994", "IN THE SOFTWARE."),
@@ -71,15 +72,17 @@ const APACHE_TERMS: (&str, &str) = (
 
 struct Crate {
     name: String,
-    version: String,
     /// An SPDX expression.
     license: String,
-    repository: String,
-    authors: Vec<String>,
+    /// The texts of the selected licenses.
+    licenses: Vec<Text>,
+    /// True if cargo-about has recognized no file for a license that names its holders, and has used the standard text.
+    lacks_copyright: bool,
     dir: PathBuf,
 }
 
 /// A license's text, and where it comes from.
+#[derive(Clone)]
 struct Text {
     origin: String,
     text: String,
@@ -126,25 +129,55 @@ fn part_file(name: &str) -> PathBuf {
     workspace::root().join(format!("packaging/notices/parts/{name}.txt"))
 }
 
-/// Downloads the third-party crates of the workspace, and returns them by `NAME VERSION`.
+/// Returns the third-party crates of the workspace by `NAME VERSION`.
 fn all_crates() -> Result<BTreeMap<String, Crate>> {
-    let mut cargo = workspace::cargo(&["metadata", "--locked", "--all-features", "--format-version=1"]);
-    let metadata: Value = serde_json::from_str(&stage::output(&mut cargo)?)?;
+    // Online, cargo-about would also read the crates' repositories, and its result would depend on the network.
+    stage::must(&mut workspace::cargo(&["fetch", "--locked", "--quiet"]))?;
+    let mut about = Command::new(tools::cargo_about()?);
+    workspace::configure(&mut about);
+    about.args(["generate", "--frozen", "--workspace", "--fail", "--format=json"]);
+    about.arg("--config=packaging/notices/about.toml");
+    about.args(
+        Target::value_variants()
+            .iter()
+            .map(|target| format!("--target={}", target.triple())),
+    );
+    Ok(crates_in(&serde_json::from_str(&stage::output(&mut about)?)?))
+}
+
+/// Reads cargo-about's report.
+fn crates_in(report: &Value) -> BTreeMap<String, Crate> {
     let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
-    let parse = |package: &Value| {
-        let found = Crate {
-            name: text(&package["name"]),
-            version: text(&package["version"]),
-            license: text(&package["license"]),
-            repository: text(&package["repository"]),
-            authors: package["authors"].as_array().into_iter().flatten().map(text).collect(),
-            dir: Path::new(&text(&package["manifest_path"])).with_file_name(""),
-        };
-        (format!("{} {}", found.name, found.version), found)
-    };
-    let packages = metadata["packages"].as_array().context("cargo lists no packages")?;
-    let third_party = packages.iter().filter(|package| !package["source"].is_null());
-    Ok(third_party.map(parse).collect())
+    let list = |value: &Value| value.as_array().cloned().unwrap_or_default();
+    let mut crates = BTreeMap::new();
+    for license in list(&report["licenses"]) {
+        let users = list(&license["used_by"]);
+        let packages = users.iter().map(|user| &user["crate"]);
+        for package in packages.filter(|package| !package["source"].is_null()) {
+            let (name, version) = (text(&package["name"]), text(&package["version"]));
+            let mut origin = text(&license["id"]);
+            let lacks_copyright = license["source_path"].is_null() && origin != "Apache-2.0";
+            if lacks_copyright {
+                let authors = Vec::from_iter(list(&package["authors"]).iter().map(text));
+                let holders = match Vec::from_iter(authors.iter().filter_map(|author| author.split(" <").next())).join(", ") {
+                    names if names.is_empty() => format!("the authors of {name}"),
+                    names => names,
+                };
+                origin += &format!(", in its standard text; the crate is by {holders}");
+            }
+            let found = crates.entry(format!("{name} {version}")).or_insert_with(|| Crate {
+                name,
+                license: text(&package["license"]),
+                licenses: Vec::new(),
+                lacks_copyright: false,
+                dir: Path::new(&text(&package["manifest_path"])).with_file_name(""),
+            });
+            found.lacks_copyright |= lacks_copyright;
+            let text = text(&license["text"]);
+            found.licenses.push(Text { origin, text });
+        }
+    }
+    crates
 }
 
 /// Returns a line `DEPTH NAME vVERSION` for each dependency. All packages are selected together, as in the build of `dist`, because
@@ -190,9 +223,12 @@ fn used_by(packages: &[&str], tree: &str) -> Result<BTreeSet<String>> {
 fn render(used: &BTreeSet<String>, crates: &BTreeMap<String, Crate>) -> Result<String> {
     let mut rendered = "\nCrates\n------\n\n".to_owned();
     let mut distinct: BTreeMap<String, (BTreeSet<String>, String)> = BTreeMap::new();
-    for (id, found) in crates.iter().filter(|(id, _)| used.contains(*id)) {
+    for id in used.iter().filter(|id| !id.starts_with("ferrite-")) {
+        let found = crates
+            .get(id)
+            .with_context(|| format!("cargo-about has no license for {id}"))?;
         rendered += &format!("{id}: {}\n", found.license);
-        let texts = found.texts(crates.values());
+        let texts = found.texts();
         for Text { origin, text } in texts.with_context(|| format!("collect the notices of {id}"))? {
             let text = shorten(&text);
             let words = Vec::from_iter(text.split_whitespace()).join(" ");
@@ -224,11 +260,8 @@ fn excerpt<'a>(text: &'a str, first: &str, last: &str) -> Option<&'a str> {
 
 impl Crate {
     /// Returns all its notices.
-    fn texts<'a>(&self, all: impl Iterator<Item = &'a Crate>) -> Result<Vec<Text>> {
-        let mut texts = self.license_files()?;
-        if !texts.iter().any(Text::is_of_whole_crate) {
-            texts.extend(self.substitutes(all)?);
-        }
+    fn texts(&self) -> Result<Vec<Text>> {
+        let mut texts = [self.licenses.clone(), self.further_notices()?].concat();
         for (_, file, first, last) in EXCERPTS.iter().filter(|(name, ..)| *name == self.name) {
             let whole = read(&self.dir.join(file))?;
             let text = excerpt(&whole, first, last).with_context(|| format!("{file} has changed; update EXCERPTS"))?;
@@ -240,11 +273,11 @@ impl Crate {
         Ok(texts)
     }
 
-    fn license_files(&self) -> Result<Vec<Text>> {
+    fn further_notices(&self) -> Result<Vec<Text>> {
         let mut texts = Vec::new();
         for path in files_below(&self.dir)? {
             let origin = path.strip_prefix(&self.dir)?.to_string_lossy().into_owned();
-            if is_license_file(&origin) && !ALTERNATIVES.contains(&(&self.name, &origin)) {
+            if self.is_further_notice(&origin) && !ALTERNATIVES.contains(&(&self.name, &origin)) {
                 let text = String::from_utf8_lossy(&fs::read(&path)?).into_owned();
                 ensure!(
                     !(text.trim_start().starts_with("GNU ") && text.contains("GENERAL PUBLIC LICENSE")),
@@ -256,74 +289,35 @@ impl Crate {
         Ok(texts)
     }
 
-    /// For a crate that was published without its license: that of another crate from its repository, or else the standard text.
-    fn substitutes<'a>(&self, all: impl Iterator<Item = &'a Crate>) -> Result<Vec<Text>> {
-        for sibling in all.filter(|other| self.is_sibling_of(other)) {
-            let mut texts = sibling.license_files()?;
-            texts.retain(Text::is_of_whole_crate);
-            if !texts.is_empty() {
-                for text in &mut texts {
-                    text.origin += &format!(" of {}, from the same repository", sibling.name);
-                }
-                return Ok(texts);
-            }
-        }
-        let missing = || {
-            format!(
-                "it has no license file; add the text of {} to packaging/notices/parts",
-                self.license
-            )
-        };
-        let license = self.license.split([' ', '/']).find(|license| part_file(license).exists());
-        let license = license.filter(|_| !self.license.contains(" AND ")).with_context(missing)?;
-        let names = self.authors.iter().filter_map(|author| author.split(" <").next());
-        let holders = match Vec::from_iter(names).join(", ") {
-            names if names.is_empty() => format!("the authors of {}", self.name),
-            names => names,
-        };
-        Ok(vec![Text {
-            origin: format!("the standard text of {license}, because the crate has no license file"),
-            text: format!("Copyright (c) {holders}\n\n{}", read(&part_file(license))?),
-        }])
+    fn is_further_notice(&self, path: &str) -> bool {
+        let path = path.to_lowercase();
+        let parts = Vec::from_iter(path.split('/'));
+        let has = |parts: &[&str], names: &[&str]| parts.iter().any(|part| names.iter().any(|name| part.starts_with(name)));
+        let unhandled = if self.lacks_copyright { &parts[..] } else { &parts[1..] };
+        let is_notice = has(&parts, &NOTICE_NAMES) || has(unhandled, &LICENSE_NAMES);
+        is_notice && !parts.iter().any(|part| UNUSED_DIRS.contains(part)) && !path.ends_with(".rs")
     }
-
-    fn is_sibling_of(&self, other: &Crate) -> bool {
-        !self.repository.is_empty() && self.repository == other.repository && self.license == other.license
-    }
-}
-
-impl Text {
-    /// Returns false for the license of a bundled library.
-    fn is_of_whole_crate(&self) -> bool {
-        !self.origin.trim_start_matches("LICENSES/").contains('/')
-    }
-}
-
-fn is_license_file(path: &str) -> bool {
-    let path = path.to_lowercase();
-    let is_named = |part: &str| NAMES.iter().any(|name| part.starts_with(name));
-    path.split('/').any(is_named) && !path.split('/').any(|part| UNUSED_DIRS.contains(&part)) && !path.ends_with(".rs")
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn notices_of(license: &str, files: &[(&str, &str)]) -> Result<String> {
+    fn notices_of(files: &[(&str, &str)]) -> Result<String> {
         let dir = tempfile::tempdir()?;
         for (path, text) in files {
             write(&dir.path().join(path), text)?;
         }
-        let found = Crate {
-            name: "codec-sys".into(),
-            version: "1".into(),
-            license: license.into(),
-            repository: String::new(),
-            authors: vec!["Example <a@example.com>".into()],
-            dir: dir.path().to_owned(),
-        };
-        let id = "codec-sys 1".to_owned();
-        render(&[id.clone()].into(), &[(id, found)].into())
+        let package = serde_json::json!({
+            "name": "codec-sys",
+            "version": "1",
+            "source": "registry",
+            "authors": ["Example <a@example.com>"],
+            "manifest_path": dir.path().join("Cargo.toml"),
+        });
+        let report =
+            serde_json::json!({ "licenses": [{ "id": "MIT", "text": "Of the crate", "used_by": [{ "crate": package }] }] });
+        render(&["codec-sys 1".to_owned()].into(), &crates_in(&report))
     }
 
     #[test]
@@ -336,16 +330,24 @@ mod tests {
     #[test]
     fn a_bundled_library_adds_its_license_but_does_not_replace_the_crates() {
         let files = [("vendor/COPYING", "Of the library"), ("vendor/tests/COPYING", "Of its tests")];
-        let notices = notices_of("MIT", &files).unwrap();
+        let notices = notices_of(&files).unwrap();
         assert!(notices.contains("Of the library") && !notices.contains("Of its tests"));
-        assert!(notices.contains("Copyright (c) Example\n\nPermission is hereby granted"));
+        assert!(notices.contains("by Example\n") && notices.contains("Of the crate"));
     }
 
     #[test]
-    fn a_missing_text_and_bundled_copyleft_are_errors() {
-        let error = |license, files| format!("{:#}", notices_of(license, files).unwrap_err());
-        assert!(error("NCSA", &[]).contains("add the text of NCSA"));
-        assert!(error("MIT", &[("vendor/COPYING", "  GNU GENERAL PUBLIC LICENSE")]).contains("vendor/COPYING is a GNU"));
+    fn a_license_file_that_was_not_recognized_is_kept() {
+        assert!(
+            notices_of(&[("LICENSE", "In other words")])
+                .unwrap()
+                .contains("In other words")
+        );
+    }
+
+    #[test]
+    fn bundled_copyleft_is_an_error() {
+        let error = notices_of(&[("vendor/COPYING", "  GNU GENERAL PUBLIC LICENSE")]).unwrap_err();
+        assert!(format!("{error:#}").contains("vendor/COPYING is a GNU"));
     }
 
     #[test]
