@@ -329,15 +329,6 @@ pub fn run(args: &Args) -> Result<bool> {
     stage::must(&mut server)?;
     test.args(["--", "--exact", "--include-ignored", "--nocapture"])
         .args(name.split(' ').map(|name| format!("{module}::{name}")));
-    if matches!(args.chaos, Chaos::Failover { .. }) {
-        test.args([
-            "backup::schedules::a_divided_log_loses_no_change_with_its_helper",
-            "backup::schedules::a_divided_standby_outlives_its_helper",
-            "backup::schedules::a_switchover_is_no_failure_of_its_standby",
-            "backup::schedules::a_switchover_suspends_the_log_until_the_cluster_is_the_primary_again",
-            "process::tenants::recovery::copies_keep_the_grants_that_a_rebuilt_pd_has_lost",
-        ]);
-    }
     if matches!(args.chaos, Chaos::PowerCut { .. }) {
         // The single store's restarts have a time limit, so the cluster's load must not run beside them.
         test.arg("--test-threads=1");

@@ -80,7 +80,6 @@ async fn another_agent_continues_the_log_of_a_killed_one() {
 }
 
 #[tokio::test]
-#[ignore = "it takes long; `cargo xtask cluster failover` runs it"]
 async fn a_divided_log_loses_no_change_with_its_helper() {
     let (cluster, dir) = (Cluster::one_short(&[]), Backups::new());
     let (clients, url) = (Clients::of(&cluster).await, dir.at("far"));
@@ -113,7 +112,6 @@ async fn a_divided_log_loses_no_change_with_its_helper() {
 }
 
 #[tokio::test]
-#[ignore = "it takes long; `cargo xtask cluster failover` runs it"]
 async fn a_divided_standby_outlives_its_helper() {
     let (source, target, dir) = (Cluster::one_short(&[]), Cluster::one_short(&[]), Backups::new());
     let (clients, from) = (Clients::of(&source).await, format!("--from {}", source.endpoints()[0]));
@@ -247,7 +245,6 @@ fn a_promotion_ends_the_schedule_of_its_standby() {
 }
 
 #[test]
-#[ignore = "it takes long; `cargo xtask cluster failover` runs it"]
 fn a_switchover_is_no_failure_of_its_standby() {
     let (source, target, dir) = (Cluster::one_short(&[]), Cluster::one_short(&[]), Backups::new());
     let config = format!("[[sources]]\nname = 'east'\npd-addr = {:?}", source.endpoints());
@@ -265,7 +262,6 @@ fn a_switchover_is_no_failure_of_its_standby() {
 }
 
 #[test]
-#[ignore = "it takes long; `cargo xtask cluster failover` runs it"]
 fn a_switchover_suspends_the_log_until_the_cluster_is_the_primary_again() {
     let (east, west, dir) = (Cluster::one_short(&[]), Cluster::one_short(&[]), Backups::new());
     let _agent = agent(&east, &dir, "a", &dir.at("far"));

@@ -115,7 +115,6 @@ async fn copies_get_the_newest_grants_and_no_revoked_one() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-#[ignore = "it takes long; `cargo xtask cluster failover` runs it"]
 async fn copies_keep_the_grants_that_a_rebuilt_pd_has_lost() {
     let (mut old, mirror, restored, backups) = (start(), start(), start(), tempfile::tempdir().unwrap());
     let url = backups.path().display();
