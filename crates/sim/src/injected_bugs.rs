@@ -2,40 +2,6 @@
 
 use crate::options::Workload;
 
-/// A seed that shows each of the rarer bugs, which saves minutes of searching. When a change to the simulator moves one, the search
-/// continues from there.
-const FIRST_SEEDS: &[(&str, u64)] = &[
-    ("blob-freed-under-snapshot", 4),
-    ("commit-after-expiry", 14),
-    ("commit-ts-missing", 64),
-    ("dead-range-survives-write", 24),
-    ("delete-collected-alone", 38),
-    ("election-ignores-sync-time", 13),
-    ("expired-lock-awaited", 87),
-    ("expiry-uncovers-older-value", 12),
-    ("feed-ignores-wakes", 52),
-    ("feed-resolves-past-locks", 5),
-    ("filter-sees-deleted-pairs", 7),
-    ("hibernation-needs-all", 1),
-    ("ingest-over-epoch", 120),
-    ("lease-from-echo-arrival", 5),
-    ("lease-until-wake", 7),
-    ("lost-lock-fails-assertion", 60),
-    ("merge-without-all", 80),
-    ("min-commit-ts-ignored", 93),
-    ("newest-version-collected", 26),
-    ("pd-ids-not-reserved", 31),
-    ("pd-lease-ignored", 3),
-    ("pd-vote-after-restart", 11),
-    ("pushed-commit-not-validated", 16),
-    ("read-during-flashback", 35),
-    ("safe-ts-past-locks", 7),
-    ("snapshot-removed-before-sync", 98),
-    ("split-reopens-region", 183),
-    ("tso-bound-not-persisted", 10),
-    ("unsettled-batch-released", 25),
-];
-
 /// An injected bug.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Bug {
@@ -138,26 +104,8 @@ impl Bug {
         }
     }
 
-    /// The seed at which the search starts.
-    pub fn first_seed(self) -> u64 {
-        let listed = FIRST_SEEDS.iter().find(|(name, _)| *name == self.name());
-        listed.map_or(0, |(_, seed)| *seed)
-    }
-
     /// Whether the bug is enabled on this thread.
     pub(crate) fn is_injected(self) -> bool {
         base::injected_bugs::is_injected(self.name())
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn first_seeds_name_existing_bugs() {
-        for (name, seed) in FIRST_SEEDS {
-            assert_eq!(Bug::named(name).map(Bug::first_seed), Some(*seed), "{name}");
-        }
     }
 }

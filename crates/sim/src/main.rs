@@ -25,7 +25,7 @@ struct Args {
     /// Start new seeds for this many seconds, instead of a fixed number of them.
     #[arg(long, conflicts_with_all = ["seeds", "seed", "injected"], value_parser = clap::value_parser!(u32).range(1..))]
     seconds: Option<u32>,
-    /// First seed, in hexadecimal. By default it is drawn at random and printed, except that `--inject` has fixed seeds.
+    /// First seed, in hexadecimal. By default it is drawn at random and printed, except that `--inject` starts at 0.
     #[arg(long, value_parser = parse_seed)]
     start: Option<u64>,
     /// Run only this hexadecimal seed, and print its options.
@@ -98,7 +98,7 @@ fn workload(args: &Args, injected: Option<Bug>) -> Workload {
 
 fn first_seed(args: &Args, injected: Option<Bug>) -> u64 {
     match injected {
-        Some(bug) => args.start.unwrap_or(0).max(bug.first_seed()),
+        Some(_) => args.start.unwrap_or(0),
         None => args.start.unwrap_or_else(|| {
             let start = RandomState::new().hash_one(()) >> 32;
             println!("first seed {start:x}; repeat this run with --start {start:x}");
