@@ -203,7 +203,7 @@ impl Txn {
     /// Like [`Txn::record_read`], but returns false instead of asking PD.
     fn try_record_read(&self, ts: Ts) -> bool {
         let is_valid = ts == Ts::MAX || self.ts_validator.try_validate(ts);
-        if is_valid {
+        if is_valid && !injected_bugs::on(Bug::ReadNotRecorded) {
             self.concurrency.raise_max_ts(ts);
         }
         is_valid
