@@ -63,9 +63,14 @@ impl Bug {
                 | raftstore::injected_bugs::Bug::VoteBeforePersist
                 | raftstore::injected_bugs::Bug::WriteOverSplit,
             )
-            | Bug::Txn(txn::injected_bugs::Bug::MaxTsForgotten | txn::injected_bugs::Bug::PrimaryRollbackErased) => {
-                Workload::Races
-            }
+            | Bug::Storage(storage::injected_bugs::Bug::ReadNotRecorded)
+            | Bug::Txn(
+                txn::injected_bugs::Bug::ExpiredLockAwaited
+                | txn::injected_bugs::Bug::LockGrantedAfterRollback
+                | txn::injected_bugs::Bug::MaxTsForgotten
+                | txn::injected_bugs::Bug::MinCommitTsIgnored
+                | txn::injected_bugs::Bug::PrimaryRollbackErased,
+            ) => Workload::Races,
             Bug::Raft(raftstore::injected_bugs::Bug::IngestOverEpoch) => Workload::Elastic,
             Bug::Raft(raftstore::injected_bugs::Bug::ElectionsNotPaced | raftstore::injected_bugs::Bug::HibernationNeedsAll)
             | Bug::Pd(pd::injected_bugs::Bug::IdsNotBatched) => Workload::Overload,

@@ -33,7 +33,7 @@ const SIMULATIONS: [(&str, &str, u32, u32); 11] = [
     ("simulation: overload", "overload", 16, 1),
     ("simulation: progress under lasting faults", "progress", 32, 4),
     ("simulation: leases", "leases", 20, 5),
-    ("simulation: races", "races", 104, 8),
+    ("simulation: races", "races", 100, 10),
     // Any 80 consecutive seeds cover all 64 states of the links between three nodes.
     ("simulation: broken links", "links", 80, 80),
 ];

@@ -11,7 +11,7 @@ use super::{Options, Recurring, TxnOptions, Workload};
 use crate::rng::Rng;
 
 /// Consecutive seeds take these in turn.
-const RACES: [Race; 8] = [
+const RACES: [Race; 10] = [
     Race::Merges,
     Race::Ingestions,
     Race::SlowApplies,
@@ -20,6 +20,8 @@ const RACES: [Race; 8] = [
     Race::DeposedLeaders,
     Race::Transfers,
     Race::SlowCommits,
+    Race::LostCommits,
+    Race::AbandonedLocks,
 ];
 
 #[derive(Clone, Copy, PartialEq)]
@@ -40,6 +42,10 @@ enum Race {
     Transfers,
     /// Readers meet the locks of transactions that pause between their steps.
     SlowCommits,
+    /// Readers push a transaction between its lost commit request and the repetition.
+    LostCommits,
+    /// Pessimistic transactions meet the expired locks of crashed clients.
+    AbandonedLocks,
 }
 
 impl Race {
@@ -53,6 +59,7 @@ impl Workload {
     pub(super) fn under_races(seed: u64) -> Workload {
         match Race::of_seed(seed) {
             Race::Transfers | Race::SlowCommits => Workload::Txn,
+            Race::LostCommits | Race::AbandonedLocks => Workload::Bank,
             Race::Merges | Race::SlowSyncs | Race::Snapshots => Workload::All,
             Race::Ingestions | Race::SlowApplies | Race::DeposedLeaders => Workload::Register,
         }
@@ -138,6 +145,26 @@ impl Options {
                     ..options.txn
                 };
                 (options.think, options.chaos) = (millis(rng, 5, 30), Duration::from_secs(6));
+            }
+            Race::LostCommits => {
+                options.network.loss = *rng.pick(&[0.02, 0.05]);
+                options.txn = TxnOptions {
+                    pessimistic: 0.0,
+                    async_commit: 0.0,
+                    one_phase: 0.0,
+                    pipelined: 0.0,
+                    ..options.txn
+                };
+                options.think = millis(rng, 5, 30);
+            }
+            Race::AbandonedLocks => {
+                options.txn = TxnOptions {
+                    pessimistic: 1.0,
+                    ttl: millis(rng, 20, 100),
+                    client_crashes: 0.3,
+                    ..options.txn
+                };
+                options.reads = 0.0;
             }
         }
         options
