@@ -133,9 +133,9 @@ pub struct Step {
     pub action: Action,
     /// 0 is the first cluster, 1 an unrelated one, and 2 the latest copy.
     pub on: usize,
-    /// An index of [`DIRECTORIES`].
+    /// An index of `DIRECTORIES`.
     pub dir: usize,
-    /// One of [`ZONES`], or empty for all keys.
+    /// One of `ZONES`, or empty for all keys.
     pub keys: &'static str,
     /// Selects among the action's variants, such as how far back a restore goes.
     pub pick: usize,
