@@ -229,12 +229,11 @@ fn a_change_of_the_master_key_that_cannot_be_written_is_repeated() {
     let cluster = keys.start(&[Part::Both]);
     let first = wait_for_keys(&cluster, |row| row["data_key"] != "plaintext");
     let node = &cluster.nodes[0];
-    let obstacle = node.data_dir().join("store/KEYS.new");
-    std::os::unix::fs::symlink("/dev/full", &obstacle).unwrap();
+    std::os::unix::fs::symlink("/dev/full", node.data_dir().join("store/KEYS.new")).unwrap();
     keys.configure(&keys.master("b"));
     kill_process(node.pid(), Signal::HUP).unwrap();
     WAIT.must_hold("the change has failed", || node.log().contains("No space left"));
-    fs::remove_file(obstacle).unwrap();
+    // The failed write removes its temporary file, and with it the link.
     WAIT.must_hold("the master key has changed", || {
         let rows = cluster.ctl_json(&["encryption"]);
         rows.iter().all(|row| row["master_key"] != first[0]["master_key"])
