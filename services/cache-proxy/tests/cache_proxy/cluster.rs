@@ -115,10 +115,23 @@ fn a_master_dies_under_load(cluster: &mut Cluster, proxy: &Proxy, keys: &[String
     });
     drop(begun);
     assert_eq!(all_have_begun.iter().take(counters.len()).count(), counters.len());
+    // The failover may lose increments, but not the values with which the counters start.
+    wait_for_replica(&cluster.nodes[1]);
     cluster.nodes[1].process.kill();
     for counter in counters {
         counter.join().expect("every answer was right");
     }
+}
+
+/// Waits until the replica has acknowledged all that `master` has written so far.
+fn wait_for_replica(master: &Server) {
+    let offset = |label: &str| {
+        let info = cli(master.port, &["INFO", "replication"]);
+        let (_, rest) = info.split_once(label)?;
+        rest.split([',', '\r']).next()?.parse::<u64>().ok()
+    };
+    let written = offset("master_repl_offset:").expect("is reported");
+    eventually("the replica has caught up", || offset(",offset=") >= Some(written));
 }
 
 /// Increments all keys in repeated pipelines, until some have failed and then all succeed again.
