@@ -283,14 +283,20 @@ impl Session {
 
 /// The first key whose encoding is at or after a region boundary, which may be any bytes.
 fn first_key_from(boundary: &Bytes) -> Key {
-    let reaches = |user: &[u8]| Key::from_user(user).encoded() >= boundary;
-    let (bytes, greatest_suffix): (Vec<u8>, _) = ((0..=u8::MAX).collect(), vec![u8::MAX; boundary.len()]);
+    // The search is quadratic, so it skips the full groups of the encoding: eight bytes of the key, and a marker.
+    let (mut prefix, mut rest) = (Vec::new(), &boundary[..]);
+    while let Some(([group @ .., u8::MAX], after)) = rest.split_first_chunk::<9>() {
+        prefix.extend_from_slice(group);
+        rest = after;
+    }
+    let reaches = |user: &[u8]| Key::from_user(user).encoded()[..] >= *rest;
+    let (bytes, greatest_suffix): (Vec<u8>, _) = ((0..=u8::MAX).collect(), vec![u8::MAX; rest.len()]);
     let mut user = Vec::new();
     while !reaches(&user) {
         let next = bytes.partition_point(|byte| !reaches(&[&user[..], &[*byte], &greatest_suffix].concat()));
         user.push(bytes[next]);
     }
-    Key::from_user(&user)
+    Key::from_user(&[prefix, user].concat())
 }
 
 #[cfg(test)]
@@ -299,8 +305,10 @@ mod tests {
 
     #[test]
     fn any_boundary_has_a_first_key() {
-        let encoded = Key::from_user(b"am0.12345");
-        assert_eq!(first_key_from(encoded.encoded()), encoded);
+        for user in [&b"am0.12345"[..], b"12345678", &[b'k'; base::limits::KEY_BYTES_MAX]] {
+            let key = Key::from_user(user);
+            assert_eq!(first_key_from(key.encoded()), key);
+        }
         let cases: [(&[u8], &[u8]); 3] = [(b"b", b"b"), (b"b\0", b"b"), (b"12345678\xffab", b"12345678ab")];
         for (boundary, first) in cases {
             assert_eq!(first_key_from(&Bytes::from_static(boundary)), Key::from_user(first));
