@@ -1,4 +1,4 @@
-//! [`Owner`]: lets only one cluster write to a directory of backups, even among exact copies of its disks.
+//! `Owner`: lets only one cluster write to a directory of backups, even among exact copies of its disks.
 //!
 //! A copy has all that its original had, so no stored secret distinguishes them. What each does *afterwards* can. Before a writer
 //! publishes anything, it stores a new random mark in PD, adds a [`Record`] of that mark to the directory, and lists the
