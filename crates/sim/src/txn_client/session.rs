@@ -305,7 +305,7 @@ mod tests {
 
     #[test]
     fn any_boundary_has_a_first_key() {
-        for user in [&b"am0.12345"[..], b"12345678", &[b'k'; base::limits::KEY_BYTES_MAX]] {
+        for user in [&b"am0.12345"[..], b"12345678", &[b'k'; limits::KEY_BYTES_MAX]] {
             let key = Key::from_user(user);
             assert_eq!(first_key_from(key.encoded()), key);
         }
