@@ -5,12 +5,14 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use base::MonoTime;
+use base::time::thread_time;
 use parking_lot::Mutex;
 
 use crate::counts::{Counts, seeds_for_coverage, sites};
 use crate::injected_bugs::Bug;
 use crate::options::Workload;
 use crate::run::{Report, Task, run};
+use crate::trace::Tracing;
 
 /// Seeds to run.
 #[derive(Clone, Copy, Debug)]
@@ -36,12 +38,12 @@ pub struct Summary {
     pub differing: Vec<u64>,
     pub counts: Counts,
     pub virtual_time: Duration,
-    /// The total time that all threads spent on runs.
+    /// The CPU time that all threads spent on runs.
     pub busy: Duration,
 }
 
 impl Summary {
-    /// Returns the ratio of virtual time to real time on one core.
+    /// Returns the ratio of virtual time to CPU time, which other work on the machine hardly changes.
     pub fn speed(&self) -> f64 {
         self.virtual_time.as_secs_f64() / self.busy.as_secs_f64().max(1e-9)
     }
@@ -104,11 +106,11 @@ impl Shared {
             seed,
             workload: self.plan.workload,
             injected: self.plan.injected,
-            trace: false,
+            tracing: if self.plan.twice { Tracing::Hash } else { Tracing::Off },
         };
-        let began = MonoTime::now();
+        let began = thread_time();
         let (report, _) = run(task);
-        let busy = MonoTime::now().since(began);
+        let busy = thread_time() - began;
         let differs = self.plan.twice && run(task).0.hash != report.hash;
         each(&report);
         if report.failure.is_some() && self.plan.injected.is_some() {
@@ -151,9 +153,8 @@ pub fn goals(plan: &Plan, summary: &Summary) -> (Vec<String>, bool) {
             summary.differing.is_empty(),
         );
     }
-    // The speed goal applies only to optimized builds. Test builds are so close to the limit that machine load would decide the
-    // result. `combined` and `feeds` are exempt because they spend much time in the engine's file operations, as do `apps` and
-    // `rollback`, and `overload` because it has many more regions.
+    // The speed goal applies only to optimized builds. `combined`, `feeds`, `apps` and `rollback` are exempt because they spend
+    // much time in the engine's file operations, and `overload` because it has many more regions.
     let is_exempt = matches!(
         plan.workload,
         Workload::Combined | Workload::Feeds | Workload::Apps | Workload::Overload | Workload::Rollback

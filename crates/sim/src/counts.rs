@@ -12,10 +12,11 @@ pub struct Counts(BTreeMap<&'static str, u64>);
 
 /// Returns the number of seeds at which a campaign must reach all of its [`sites`].
 pub fn seeds_for_coverage(workload: Workload) -> u64 {
-    if matches!(workload, Workload::Combined | Workload::Overload) {
-        16
-    } else {
-        100
+    match workload {
+        Workload::Combined | Workload::Overload => 16,
+        // Fewer than 1% of its seeds reach the rarest sites.
+        Workload::Txn => 1000,
+        _ => 100,
     }
 }
 

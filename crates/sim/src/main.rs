@@ -11,6 +11,7 @@ use sim::injected_bugs::Bug;
 use sim::options::{Options, Workload};
 use sim::rate::Rate;
 use sim::run::{Report, Task, run};
+use sim::trace::Tracing;
 
 /// Simulate clusters on one thread under virtual time, each from a seed, and check the clients' histories.
 #[derive(Debug, Parser)]
@@ -114,7 +115,7 @@ fn run_one(args: &Args, seed: u64, injected: Option<Bug>) -> bool {
         seed,
         workload,
         injected,
-        trace: args.trace,
+        tracing: if args.trace { Tracing::Print } else { Tracing::Hash },
     };
     let (report, history) = run(task);
     if let Some(path) = &args.history {

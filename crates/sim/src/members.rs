@@ -21,7 +21,7 @@ use crate::placement::{BEGIN, Members, Message, Out, Timer};
 use crate::queue::Queue;
 use crate::rng::Rng;
 use crate::run::{FailureReport, Report, Task};
-use crate::trace::Trace;
+use crate::trace::{Trace, Tracing};
 
 const MEMBERS: u64 = 3;
 const CLIENTS: u64 = 5;
@@ -56,7 +56,7 @@ struct World {
 
 /// Runs a seed.
 pub fn run(task: Task) -> (Report, History) {
-    let mut world = World::new(task.seed, task.trace);
+    let mut world = World::new(task.seed, task.tracing);
     let failure = world.run_phases().err().map(|what| FailureReport {
         step: world.queue.handled(),
         what,
@@ -93,7 +93,7 @@ fn disk_options(rng: &mut Rng) -> DiskOptions {
 }
 
 impl World {
-    fn new(seed: u64, print: bool) -> World {
+    fn new(seed: u64, tracing: Tracing) -> World {
         let mut rng = Rng::stream(seed, "world of members");
         let (disks, options, mut out) = (disk_options(&mut rng), network_options(&mut rng), Out::default());
         let members = Members::new(seed, MEMBERS, &disks, Duration::ZERO, &State::default(), &mut out);
@@ -106,7 +106,7 @@ impl World {
             ids: BTreeMap::new(),
             duplicate_id: None,
             counts: Counts::default(),
-            trace: Trace::new(print),
+            trace: Trace::new(tracing),
             rng,
             chaos: true,
             next_process: CLIENTS + 1,

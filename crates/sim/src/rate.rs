@@ -7,6 +7,7 @@ use std::fmt;
 
 use crate::campaign::{Plan, campaign};
 use crate::run::{Report, Task, run};
+use crate::trace::Tracing;
 
 /// A measurement ends after this many catches.
 const CATCHES_MAX: u64 = 10;
@@ -43,7 +44,7 @@ impl Rate {
                     seed: caught.seed,
                     workload: plan.workload,
                     injected: None,
-                    trace: false,
+                    tracing: Tracing::Off,
                 });
                 match sound.failure {
                     Some(_) => rate.unrelated.push(sound),

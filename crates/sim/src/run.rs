@@ -12,6 +12,7 @@ use crate::counts::Counts;
 use crate::injected_bugs::Bug;
 use crate::options::{Options, Workload};
 use crate::rng::Rng;
+use crate::trace::Tracing;
 use crate::workload::txn::ACCOUNTS;
 use crate::world::{Failure, World};
 
@@ -25,8 +26,7 @@ pub struct Task {
     pub workload: Workload,
     /// The bug to inject.
     pub injected: Option<Bug>,
-    /// Writes every event to stderr.
-    pub trace: bool,
+    pub tracing: Tracing,
 }
 
 /// The result of a run.
@@ -90,7 +90,7 @@ fn panic_text(panic: &(dyn std::any::Any + Send)) -> &str {
 }
 
 fn run_world(task: Task, options: Options) -> (Report, History) {
-    let mut world = World::new(task.seed, options, task.workload.of_seed(task.seed), task.trace);
+    let mut world = World::new(task.seed, options, task.workload.of_seed(task.seed), task.tracing);
     let outcome = match task.workload {
         Workload::Overload => world.overload().and_then(|()| finish(&mut world)),
         Workload::Rollback => world.fork(Rng::stream(task.seed, "rollback")),

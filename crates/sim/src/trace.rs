@@ -6,19 +6,28 @@ use std::fmt;
 
 use base::MonoTime;
 
+/// What a run does with its events.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Tracing {
+    /// Ignores them, because formatting them takes a seventh of a run's time. The hash is 0.
+    Off,
+    Hash,
+    /// Also writes them to stderr.
+    Print,
+}
+
 /// Hashes trace lines, and optionally prints them.
 pub struct Trace {
     hash: u64,
-    print: bool,
+    tracing: Tracing,
     line: String,
 }
 
 impl Trace {
-    /// With `print`, every line is also written to stderr.
-    pub fn new(print: bool) -> Trace {
+    pub fn new(tracing: Tracing) -> Trace {
         Trace {
             hash: 0,
-            print,
+            tracing,
             line: String::new(),
         }
     }
@@ -26,6 +35,9 @@ impl Trace {
     /// Records an event.
     pub fn note(&mut self, now: MonoTime, what: fmt::Arguments<'_>) {
         use fmt::Write as _;
+        if self.tracing == Tracing::Off {
+            return;
+        }
         self.line.clear();
         write!(self.line, "{} {what}", now.0).expect("writing to a String cannot fail");
         self.hash = (self.hash.rotate_left(5) ^ hash_words(self.line.as_bytes())).wrapping_mul(0x0000_0100_0000_01b3);
@@ -34,13 +46,13 @@ impl Trace {
 
     /// Prints an informational line, which is not part of the hash.
     pub fn print_line(&self, now: MonoTime, what: fmt::Arguments<'_>) {
-        if self.print {
+        if self.is_printing() {
             eprintln!("{:11.6} {what}", std::time::Duration::from_nanos(now.0).as_secs_f64());
         }
     }
 
     pub fn is_printing(&self) -> bool {
-        self.print
+        self.tracing == Tracing::Print
     }
 
     /// Returns the hash of all events recorded so far.
@@ -64,7 +76,7 @@ mod tests {
     use super::*;
 
     fn hash_of(lines: &[&str]) -> u64 {
-        let mut trace = Trace::new(false);
+        let mut trace = Trace::new(Tracing::Hash);
         for (at, line) in lines.iter().enumerate() {
             trace.note(MonoTime(at as u64), format_args!("{line}"));
         }

@@ -51,7 +51,7 @@ use crate::queue::Queue;
 use crate::rng::Rng;
 use crate::store::{self, Data, Store, StoreOptions, Timer};
 use crate::table_client::TableClient;
-use crate::trace::Trace;
+use crate::trace::{Trace, Tracing};
 use crate::txn_client::gc::Pins;
 use crate::workload::txn::TxnGenerator;
 use crate::workload::{Generator, LETTERS};
@@ -230,8 +230,8 @@ fn first_regions(options: &Options) -> (Vec<Region>, Region) {
 }
 
 impl World {
-    /// Creates a new cluster. With `print`, the trace is written to stderr.
-    pub fn new(seed: u64, options: Options, workload: Workload, print: bool) -> World {
+    /// Creates a new cluster.
+    pub fn new(seed: u64, options: Options, workload: Workload, tracing: Tracing) -> World {
         assert!(
             options.regions as usize <= LETTERS.len(),
             "{} regions, expected at most {}",
@@ -277,7 +277,7 @@ impl World {
             config: Arc::new(config),
             seed,
             queue: Queue::starting_at(BEGIN),
-            trace: Trace::new(print),
+            trace: Trace::new(tracing),
             network: Network::new(Rng::stream(seed, "network"), options.network.clone()),
             stores: (1..=options.stores).map(|id| (id, slot(id))).collect(),
             members,

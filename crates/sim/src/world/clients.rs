@@ -16,6 +16,8 @@ use crate::workload::LETTERS;
 
 /// The share of operations before which a client's region cache is reset to the state before the initial split.
 const STALE_CACHE_SHARE: f64 = 0.02;
+/// The longest mean pause of a client that must show progress. It draws its keys at random, so a slower one could miss a letter.
+pub(super) const PROGRESS_THINK_MAX: Duration = Duration::from_millis(500);
 
 pub(super) struct ClientSlot {
     client: Client,
@@ -255,12 +257,14 @@ impl World {
         }
     }
 
-    /// Resets the clients' progress.
+    /// Resets the clients' progress, and speeds up the slow ones.
     pub fn expect_progress(&mut self) {
         self.forget_txn_progress();
         self.forget_app_progress();
         self.table_clients.values().for_each(TableClient::reset_progress);
-        self.clients.iter_mut().for_each(|slot| slot.progress = 0);
+        for slot in &mut self.clients {
+            (slot.progress, slot.think) = (0, slot.think.min(PROGRESS_THINK_MAX));
+        }
     }
 
     /// Lists the clients that have made no progress since the reset, with the key letters that they did not reach.

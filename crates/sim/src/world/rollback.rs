@@ -29,6 +29,7 @@ use crate::network::{LATE_MAX, NetworkOptions};
 use crate::options::{Options, Workload};
 use crate::rng::Rng;
 use crate::store::Data;
+use crate::trace::Tracing;
 use crate::workload::LETTERS;
 
 const NODES: [u64; 3] = [1, 2, 3];
@@ -38,7 +39,7 @@ const SECOND: Duration = Duration::from_secs(1);
 const ROUNDS_MAX: usize = 200;
 
 /// Runs the scenario of a seed without other faults, and returns the recovered cluster. Panics if a check fails.
-pub fn run(seed: u64, print: bool) -> Result<World, Failure> {
+pub fn run(seed: u64, tracing: Tracing) -> Result<World, Failure> {
     let mut rng = Rng::stream(seed, "rollback");
     let options = Options {
         regions: rng.between(1, 3),
@@ -52,7 +53,7 @@ pub fn run(seed: u64, print: bool) -> Result<World, Failure> {
         chaos: Duration::ZERO,
         ..Options::quiet()
     };
-    let mut world = World::new(seed, options, Workload::Register, print);
+    let mut world = World::new(seed, options, Workload::Register, tracing);
     world.fork(rng)?;
     Ok(world)
 }

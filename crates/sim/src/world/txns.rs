@@ -12,6 +12,7 @@ use txn::command::{AssertionLevel, Wait};
 use txn::error::ConflictReason;
 
 use self::audit::LockAudit;
+use super::clients::PROGRESS_THINK_MAX;
 use super::{Event, Failure, World};
 use crate::client::Timeouts;
 use crate::message::{Message, TxnReply};
@@ -217,7 +218,9 @@ impl World {
     }
 
     pub(super) fn forget_txn_progress(&mut self) {
-        self.txn_clients.iter_mut().for_each(|slot| slot.progress = 0);
+        for slot in &mut self.txn_clients {
+            (slot.progress, slot.think) = (0, slot.think.min(PROGRESS_THINK_MAX));
+        }
     }
 
     /// Lists the clients that have completed no transaction since the reset, and the key letters that no client reached.

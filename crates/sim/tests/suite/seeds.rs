@@ -3,6 +3,7 @@
 use clap::ValueEnum;
 use sim::options::Workload;
 use sim::run::{Task, run};
+use sim::trace::Tracing;
 
 use crate::meta::FIRST_SEED;
 
@@ -12,7 +13,7 @@ fn must_pass(workload: Workload, seed: u64) {
         seed,
         workload,
         injected: None,
-        trace: false,
+        tracing: Tracing::Off,
     });
     if let Some(failure) = report.failure {
         panic!("{}; run: cargo xtask sim {} --seed {seed:x}", failure.what, workload.name());

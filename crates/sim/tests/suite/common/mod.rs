@@ -6,11 +6,12 @@ use history::{Kind, Op};
 use sim::network::NetworkOptions;
 use sim::options::{Options, Recurring, Workload};
 use sim::run::{Task, run_with};
+use sim::trace::Tracing;
 use sim::world::World;
 
 /// Returns a cluster with idle clients, in which every region has a leader.
 pub fn world(seed: u64, options: Options) -> World {
-    let mut world = World::new(seed, options, Workload::Register, false);
+    let mut world = World::new(seed, options, Workload::Register, Tracing::Off);
     world.stop_clients();
     let led = world.run_until(Duration::from_secs(10), |world| {
         world.regions().iter().all(|r| world.leader(base::RegionId(r.id)).is_some())
@@ -139,7 +140,7 @@ impl Chaos {
                     seed,
                     workload,
                     injected: None,
-                    trace: false,
+                    tracing: Tracing::Off,
                 };
                 let (report, _) = run_with(task, self.options());
                 if let Some(failure) = report.failure {
