@@ -7,7 +7,7 @@
 //! 3. Promote the learner and demote the old peer in one joint change.
 //! 4. Remove the old peer.
 //!
-//! The quorum therefore does not grow during a move. The exception is a region in which only the new peer may lead: there, both
+//! The quorum therefore does not grow during a move. The exception is a region in which only the new peer can lead: there, both
 //! peers vote briefly.
 
 use base::StoreId;
@@ -124,10 +124,11 @@ fn promote(fit: &Fit<'_>, at: usize) -> Verdict {
             return Verdict::Wait;
         }
         if fit.is_leader(old) {
-            if let Some((next, _)) = next_leader(fit) {
+            // A leader that is cut off from a follower would not promote, and would be sent back.
+            if let Some((next, _)) = next_leader(fit).filter(|(_, to)| fit.keeps_followers(to.store)) {
                 return Verdict::Do(Plan::TransferLeader(*next), OperatorKind::Promote);
             }
-            // Only the new peer may lead, so it must become a voter first.
+            // Only the new peer can lead, so it must become a voter first.
             instead_of = None;
         }
     }

@@ -44,6 +44,13 @@ fn nothing_moves_across_a_broken_link() {
 }
 
 #[test]
+fn a_leader_whose_followers_are_cut_off_from_each_other_hands_over_to_the_new_peer() {
+    let on = fleet("1:5/1 2:5/1 3:5/1 4:5/2").with_broken(&[(2, 3)]);
+    let next = |peers| next_plan_on(&on, Some(StoreId(1)), "", peers);
+    assert_eq!([next("1 2 3 +4"), next("1 2 3 4")], ["promote 4", "lead 4"]);
+}
+
+#[test]
 fn a_new_leader_needs_links_to_a_majority_that_is_up() {
     let allows = |on, broken| {
         fleet(on)
