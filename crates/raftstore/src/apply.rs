@@ -345,19 +345,21 @@ impl Applier {
                     ..Applied::default()
                 });
             }
-            ApplyTask::Generate => {
-                let key = Key {
-                    region: RegionId(self.region.id),
-                    position: self.applied,
-                };
-                outcome.generate = Some(Generate {
-                    key,
-                    region: self.region.clone(),
-                    data: self.engine.snapshot(),
-                });
-            }
+            ApplyTask::Generate => outcome.generate = self.snapshot_job(),
         }
         Ok(outcome)
+    }
+
+    /// Returns `None` if the target of a merge may have changed the data. This peer is then about to be destroyed.
+    fn snapshot_job(&self) -> Option<Generate> {
+        let (id, data) = (self.region_id(), self.engine.snapshot());
+        let (position, region) = match &self.merging {
+            None => (self.applied, self.region.clone()),
+            Some(_) if !self.registry.is_unclaimed(id) => return None,
+            Some(merging) => (merging.position_before(), region::merge::unprepared(&self.region)),
+        };
+        let key = Key { region: id, position };
+        Some(Generate { key, region, data })
     }
 
     /// Returns the entry if it cannot be applied now.

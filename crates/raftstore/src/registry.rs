@@ -521,6 +521,11 @@ impl Registry {
         }
     }
 
+    /// Returns true if the region is registered, and no merge target has claimed it.
+    pub fn is_unclaimed(&self, id: RegionId) -> bool {
+        self.inner.lock().held.get(&id).is_some_and(|held| !held.is_claimed)
+    }
+
     /// Records that the merge target `target` is about to wait for `source`.
     pub fn await_source(&self, source: RegionId, target: RegionId) {
         if let Some(held) = self.inner.lock().held.get_mut(&source) {

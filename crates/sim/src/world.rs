@@ -607,7 +607,7 @@ impl World {
         self.apply_store_effects(id, out).expect("a store that starts sends nothing");
     }
 
-    fn running(&self, store: u64) -> Option<&Store> {
+    pub fn running(&self, store: u64) -> Option<&Store> {
         match &self.stores.get(&store)?.state {
             State::Up(running) => Some(running),
             State::Down(_) => None,

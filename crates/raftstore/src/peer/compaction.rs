@@ -202,10 +202,9 @@ impl Peer {
 
     /// Compacts the log up to `to`, but not beyond what the engine has synced. Later entries are needed after a power failure.
     fn compact(&mut self, to: u64, fx: &mut Effects) {
-        let (first, to) = (
-            self.node.store().truncated().index,
-            to.min(self.compaction.durable_index).min(self.applied_and_synced()),
-        );
+        let first = self.node.store().truncated().index;
+        let durable = self.compaction.durable_index.min(self.applied_and_synced());
+        let to = to.min(durable).min(self.snapshot_index_max());
         if to <= first {
             return;
         }

@@ -177,6 +177,12 @@ impl Peer {
             .map(|prepared| (&prepared.merging, prepared.left))
     }
 
+    /// Returns the highest index that a snapshot may have, and up to which the log may be compacted.
+    pub(super) fn snapshot_index_max(&self) -> u64 {
+        self.merging()
+            .map_or(u64::MAX, |(merging, _)| merging.position_before().index)
+    }
+
     /// Returns when the merge was prepared, unless that was before the store started.
     pub(crate) fn prepared_at(&self) -> Option<MonoTime> {
         self.merge.prepared.as_ref()?.since

@@ -395,8 +395,9 @@ impl Peer {
     fn collect_wanted(&mut self, fx: &mut Effects) {
         let requests = self.node.mut_store().take_wanted();
         fx.fetch.extend(requests.fetches);
-        let may_generate = !self.snapshots.is_generating && self.merge.prepared.is_none();
-        if requests.snapshot.is_some() && may_generate && self.is_leader() && self.is_initialized() {
+        let is_possible = |index: u64| index.max(self.node.store().truncated().index) <= self.snapshot_index_max();
+        let is_wanted = requests.snapshot.is_some_and(is_possible);
+        if is_wanted && !self.snapshots.is_generating && self.is_leader() && self.is_initialized() {
             self.snapshots.is_generating = true;
             fx.apply.push(ApplyTask::Generate);
         }

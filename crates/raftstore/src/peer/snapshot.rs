@@ -135,9 +135,11 @@ impl Peer {
     pub(super) fn on_generated(&mut self, generated: Option<Generated>) {
         self.snapshots.is_generating = false;
         // A snapshot with an older membership may not list the receiver, which would reject it every time.
-        let is_current = |generated: &Generated| region::epoch(&generated.region) == region::epoch(&self.region);
-        // A snapshot also does not record a prepared merge.
-        let Some(generated) = generated.filter(|generated| is_current(generated) && self.merge.prepared.is_none()) else {
+        let epoch = match self.merge.prepared {
+            Some(_) => region::epoch(&region::merge::unprepared(&self.region)),
+            None => region::epoch(&self.region),
+        };
+        let Some(generated) = generated.filter(|generated| region::epoch(&generated.region) == epoch) else {
             return;
         };
         let mut snapshot = eraftpb::Snapshot::default();

@@ -20,6 +20,8 @@
 //! - A store that had applied the commit would no longer have the source. A rollback therefore never follows a commit. An epoch
 //!   change that arrived in a snapshot proves nothing, because the snapshot may include the commit.
 //! - Every source peer has the log up to `prepare`, so each store can finish the merge without the source's leader.
+//! - A snapshot cannot record a merge, but a rollback may need a peer that only a snapshot can update. So a prepared source keeps
+//!   `prepare` in its log, and its snapshots show the state just before that entry. Its data has not changed since.
 //!
 //! # Example
 //!
@@ -44,6 +46,16 @@ pub struct Merging {
     pub target: Region,
     /// The position of the prepare entry.
     pub at: LogPosition,
+}
+
+impl Merging {
+    /// Returns the position before the prepare entry. A leader proposes that only after another entry of its term.
+    pub fn position_before(&self) -> LogPosition {
+        LogPosition {
+            index: self.at.index - 1,
+            term: self.at.term,
+        }
+    }
 }
 
 /// Returns the prepared merge that a region's state records, if any.
@@ -153,6 +165,11 @@ pub fn prepare(source: &Region, epoch: RegionEpoch, target: &Region) -> Result<R
     check_epoch(source, epoch)?;
     check_pair(source, target)?;
     Ok(next_version(source, epoch.version + 1))
+}
+
+/// Returns a prepared source as it was before the prepare.
+pub fn unprepared(source: &Region) -> Region {
+    next_version(source, region::epoch(source).version - 1)
 }
 
 /// Returns the target extended by the range of the prepared `source`.

@@ -91,6 +91,42 @@ fn a_leader_transfer_waits_for_the_only_slow_voter_if_the_majority_needs_it() {
 }
 
 #[test]
+fn a_merge_is_rolled_back_with_a_follower_that_needs_a_snapshot() {
+    for seed in 0..4 {
+        let options = Options {
+            regions: 2,
+            log_entries_max: 2,
+            flush_interval: Duration::from_millis(100),
+            ..Options::quiet()
+        };
+        let mut world = world(seed, options);
+        must_put(&mut world, "ar0", "old");
+        let (dead, _) = leader(&world).expect("a leader");
+        let (lagging, current) = (dead % 3 + 1, (dead + 1) % 3 + 1);
+        world.throttle_disk(Node::Store(lagging), SYNC);
+        (0..6).for_each(|number| must_put(&mut world, "ar0", &format!("new{number}")));
+        let [source, target] = [0, 1].map(|at| world.regions()[at].clone());
+        world.merge(dead, REGION, raftstore::region::epoch(&source), target);
+        must_reach(&mut world, SYNC / 4, |world| {
+            world.leader(REGION).is_some_and(|(_, peer)| peer.merging().is_some())
+        });
+        world.crash(lagging);
+        world.throttle_disk(Node::Store(lagging), Duration::ZERO);
+        world.run_for(SYNC / 2).expect("no invariant is violated");
+        world.crash(dead);
+        world.restart(lagging);
+        let peer = |store| world.running(store).and_then(|store| store.peer(REGION)).expect("a peer");
+        assert!(peer(lagging).last_index() + 1 < peer(current).first_index(), "seed {seed}");
+        assert!(peer(current).merging().is_some(), "seed {seed}");
+
+        world
+            .require_progress(&[lagging, current], SYNC * 10)
+            .expect("the cluster serves");
+        assert_eq!(must_get(&mut world, "ar0").as_deref(), Some("new5"));
+    }
+}
+
+#[test]
 fn the_last_replica_needs_no_removed_store_after_a_crash() {
     for seed in 0..8 {
         let mut world = world(
