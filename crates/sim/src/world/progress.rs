@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use base::{MonoTime, PeerId};
+use base::{MonoTime, PeerId, RegionId};
 use bytes::Bytes;
 use engine::kv::{Context, Error, Reply};
 use parking_lot::Mutex;
@@ -248,17 +248,25 @@ impl World {
         }
     }
 
-    /// Returns the newest known region of `key`, if a majority of its voters is in the core.
+    /// Returns the newest known region of `key`, if a majority of its voters is in the core. That must also hold for the newest
+    /// one in the core, because its peers cannot learn of a membership change that only the other stores have applied.
     fn working_region<'a>(&'a self, key: &'a [u8], core: &[u64]) -> Option<&'a Region> {
-        let (_, newest) = self.peers_at(key).max_by_key(|(_, peer)| generation(peer.region()))?;
+        let regions = || self.peers_at(key).map(|(store, peer)| (store, &**peer.region()));
+        let (_, newest) = regions().max_by_key(|(_, region)| generation(region))?;
+        let in_core = regions().filter(|(store, _)| core.contains(store));
+        let (_, known) = in_core.max_by_key(|(_, region)| generation(region))?;
+        (self.has_majority_in(newest, core) && self.has_majority_in(known, core)).then_some(newest)
+    }
+
+    fn has_majority_in(&self, region: &Region, core: &[u64]) -> bool {
         let works = |id: &&u64| {
-            let voter = region::peer_of(newest.region(), PeerId(**id)).filter(|voter| core.contains(&voter.store_id));
-            let peer = voter.and_then(|voter| self.running(voter.store_id)?.peer(newest.region_id()));
+            let voter = region::peer_of(region, PeerId(**id)).filter(|voter| core.contains(&voter.store_id));
+            let peer = voter.and_then(|voter| self.running(voter.store_id)?.peer(RegionId(region.id)));
             peer.is_some_and(|peer| peer.peer_id().0 == **id && !peer.needs_rebuild())
         };
         let has_majority = |voters: &[u64]| voters.is_empty() || 2 * voters.iter().filter(works).count() > voters.len();
-        let conf = region::conf_state(newest.region());
-        (has_majority(&conf.voters) && has_majority(&conf.voters_outgoing)).then(|| &**newest.region())
+        let conf = region::conf_state(region);
+        has_majority(&conf.voters) && has_majority(&conf.voters_outgoing)
     }
 
     fn peers_at<'a>(&'a self, key: &'a [u8]) -> impl Iterator<Item = (u64, &'a Peer)> {
