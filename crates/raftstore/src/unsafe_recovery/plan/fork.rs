@@ -16,7 +16,7 @@ use base::{RegionId, StoreId};
 use super::{Choice, Quarantines, Step, View, best_of, holes, living, log_order};
 use crate::log::INITIAL;
 use crate::log::lineage::{contradict, shared};
-use crate::offline::Facts;
+use crate::offline::{Facts, State};
 use crate::region::{self, overlap};
 
 /// A key range whose replicas have contradicting histories.
@@ -209,6 +209,8 @@ impl<'a> Search<'a> {
         // A replica can have found a fork that is older than the lineages.
         let is_contradicted = a.lineage.contradicted_in > 0 || b.lineage.contradicted_in > 0;
         contradict(&branches.0, &branches.1)
+            || has_other_range_changes(a, b)
+            || has_other_range_changes(b, a)
             || lacks_committed
             || may_have_forgotten
             || (is_contradicted && older.commit() > at_least)
@@ -303,6 +305,16 @@ impl<'a> Search<'a> {
             obstacle: unseen.or(uncovered),
         }
     }
+}
+
+/// Returns true if `facts` has applied a split or a merge that `other` has not, although that has applied as many entries. This
+/// proves a fork that is older than the lineages.
+fn has_other_range_changes(facts: &Facts, other: &Facts) -> bool {
+    let version = |facts: &Facts| region::epoch(&facts.region).version;
+    let is_other_range = facts.region.start_key != other.region.start_key || facts.region.end_key != other.region.end_key;
+    let is_ahead =
+        facts.state != State::Applying && facts.applied.index <= other.applied.index && version(facts) > version(other);
+    is_ahead || (version(facts) == version(other) && is_other_range)
 }
 
 /// Returns true if `kept` has every key in the range of `facts`.

@@ -323,6 +323,17 @@ fn a_fork_is_decided_only_if_one_side_has_no_writes_of_its_own() {
 }
 
 #[test]
+fn a_split_proves_a_fork_that_is_older_than_the_lineages() {
+    let forks = |version: u64, start: &str| {
+        let mut long = after_entry_ten(1, (52, 62));
+        (long.lineage.starts[0].index, long.lineage.starts[0].previous_term) = (62, 51);
+        let short = facts(2, 1, (start, ""), version, &[1, 2, 3], (10, 22));
+        planned(vec![long, short], &[1, 2], &[3]).forks.len()
+    };
+    assert_eq!([forks(1, ""), forks(2, ""), forks(2, "m"), forks(3, "m")], [0, 0, 1, 1]);
+}
+
+#[test]
 fn a_rolled_back_replica_without_a_lineage_does_not_win_by_its_term() {
     let replica = |store, last| (StoreId(store), vec![whole(store, &[1, 2, 3], last)]);
     let stores = [replica(1, (6, 30)), replica(2, (7, 11)), replica(3, (7, 11))];
