@@ -154,10 +154,11 @@ pub fn goals(plan: &Plan, summary: &Summary) -> (Vec<String>, bool) {
         );
     }
     // The speed goal applies only to optimized builds. `combined`, `feeds`, `apps` and `rollback` are exempt because they spend
-    // much time in the engine's file operations, and `overload` because it has many more regions.
+    // much time in the engine's file operations, `overload` because it has many more regions, and `races` because its
+    // clients hardly pause.
     let is_exempt = matches!(
         plan.workload,
-        Workload::Combined | Workload::Feeds | Workload::Apps | Workload::Overload | Workload::Rollback
+        Workload::Combined | Workload::Feeds | Workload::Apps | Workload::Overload | Workload::Rollback | Workload::Races
     );
     if cfg!(feature = "speed-goal") && !is_exempt {
         let speed = summary.speed();
