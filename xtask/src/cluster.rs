@@ -321,7 +321,9 @@ pub fn run(args: &Args) -> Result<bool> {
     let profile = if dev { Profile::Dev } else { Profile::Release };
     let mut server = workspace::build(profile, &["ferrite-server"]);
     let mut test = workspace::cargo(&["test", "--locked", "--package", CLUSTER_TESTS, "--test", "suite"]);
-    test.args(profile.flags());
+    // Optimized tests would compile every crate again, because their dependencies have other features than the server's.
+    test.args(Profile::Dev.flags())
+        .env("FERRITE_BIN", workspace::binary(profile, "ferrite"));
     if args.rocksdb {
         server.arg("--features=ferrite-server/rocksdb");
         test.env("FERRITE_TEST_CONFIG", workspace::root().join("tests/cluster/rocksdb.toml"));

@@ -128,6 +128,11 @@ pub fn binary() -> Result<PathBuf> {
     Ok(binary)
 }
 
+/// Returns true if [`binary`] is in the directory of cargo's release builds. Limits on its speed apply only then.
+pub fn is_optimized() -> bool {
+    Path::new(ferrite()).parent().is_some_and(|dir| dir.ends_with("release"))
+}
+
 /// Like [`binary`], for use in a command line. Panics if the binary is missing.
 pub fn ferrite() -> &'static str {
     static PATH: LazyLock<String> = LazyLock::new(|| must(binary()).display().to_string());

@@ -25,7 +25,7 @@ pub use cluster::{Cluster, rows};
 pub use ctl::Ctl;
 pub use http::get;
 pub use http_api::{HttpApi, HttpResponse};
-pub use launch::{Host, Launch, Part, binary, ferrite, free_ports, releases};
+pub use launch::{Host, Launch, Part, binary, ferrite, free_ports, is_optimized, releases};
 pub use node::Node;
 pub use small_disk::SmallDisk;
 pub use testkit::{Playground, Wait};

@@ -240,7 +240,7 @@ fn report_goals(name: &str, load: &Load, mut restarts: Vec<Duration>) -> Result<
         RESTART_WITHIN.as_secs_f64(),
     );
     // Timing is enforced only in optimized builds, because debug builds run slowly and alongside other tests.
-    ensure!(met || cfg!(debug_assertions), "the store took {longest:?} to answer");
+    ensure!(met || !test_cluster::is_optimized(), "the store took {longest:?} to answer");
     Ok(())
 }
 

@@ -138,7 +138,10 @@ impl Bank {
         ensure!(goal("bank_locks_stuck", stuck as f64, 0.0), "{stuck} locks stayed");
         let is_met = goal("bank_locks_met_s", waited.as_secs_f64(), LOCK_ALL_TIMEOUT.as_secs_f64());
         // Timing is enforced only in optimized builds, because debug builds run slowly and alongside other tests.
-        ensure!(is_met || cfg!(debug_assertions), "locks were in the way for {waited:?}");
+        ensure!(
+            is_met || !test_cluster::is_optimized(),
+            "locks were in the way for {waited:?}"
+        );
         ensure!(committed > 0 && audits > 0, "nothing was done");
         Ok(())
     }

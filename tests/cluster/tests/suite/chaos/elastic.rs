@@ -26,9 +26,12 @@ const MOVED_WITHIN: Duration = Duration::from_secs(300);
 /// A placement that is unchanged for this long counts as stable.
 const STABLE_FOR: Duration = Duration::from_secs(3);
 const POLL: Duration = Duration::from_millis(200);
-/// The limit on the ratio of p99 latency during rebalancing to p99 latency when quiet. Debug builds run slowly and alongside
+
+/// Returns the limit on the ratio of p99 latency during rebalancing to p99 latency when quiet. Debug builds run slowly and alongside
 /// other tests, so they only check that no call waits for a whole replica to be copied.
-const SLOWDOWN_MAX: f64 = if cfg!(debug_assertions) { 30.0 } else { 3.0 };
+fn slowdown_max() -> f64 {
+    if test_cluster::is_optimized() { 3.0 } else { 30.0 }
+}
 
 #[test]
 fn elastic() {
@@ -105,7 +108,7 @@ async fn run() -> Result<()> {
     );
     let slower = slowest.as_secs_f64() / still.p99.as_secs_f64();
     ensure!(
-        goal("elastic_p99_moving_to_quiet", slower, SLOWDOWN_MAX),
+        goal("elastic_p99_moving_to_quiet", slower, slowdown_max()),
         "requests waited too long while replicas moved"
     );
     Ok(())

@@ -187,7 +187,7 @@ impl World {
         let worst = away.values().map(|(_, longest)| *longest).max().unwrap_or_default();
         let is_met = goal("network_key_away_s_max", worst.as_secs_f64(), UNAVAILABLE_MAX.as_secs_f64());
         // Timing is enforced only in optimized builds, because debug builds run slowly and alongside other tests.
-        ensure!(is_met || cfg!(debug_assertions), "a key was away for {worst:?}");
+        ensure!(is_met || !test_cluster::is_optimized(), "a key was away for {worst:?}");
         Ok(())
     }
 

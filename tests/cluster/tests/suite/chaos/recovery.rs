@@ -119,7 +119,7 @@ impl Failure {
 }
 
 fn replay_command(seed: u64, steps: &[Step]) -> String {
-    let dev = if cfg!(debug_assertions) { " --dev" } else { "" };
+    let dev = if test_cluster::is_optimized() { "" } else { " --dev" };
     let sequence = step::format_sequence(steps);
     format!("cargo xtask cluster recovery{dev} --seed {seed} --replay '{sequence}'")
 }

@@ -103,7 +103,7 @@ async fn a_large_transaction_is_written_in_bounded_memory() {
     assert!(is_bounded, "a store took {most} MiB for {mib}");
     // Timing is enforced only in optimized builds, because debug builds run slowly and alongside other tests.
     let is_quick = goal("txn_large_s", took.as_secs_f64(), SECONDS_MAX);
-    assert!(is_quick || cfg!(debug_assertions), "{mib} MiB took {took:?}");
+    assert!(is_quick || !test_cluster::is_optimized(), "{mib} MiB took {took:?}");
     must_be_readable(&client, commit_ts, keys).await;
 }
 

@@ -16,8 +16,11 @@ use super::{PART, STORE_PORT, TEST_NAME};
 const RELAY_PORT: u16 = 9000;
 /// The name prefix of the cgroups that this test creates.
 const GROUP: &str = "ferrite-chaos-";
-/// The CPU quota of a slow store, in percent of one core. A debug build needs more to make any progress.
-const SLOW_PERCENT: u32 = if cfg!(debug_assertions) { 50 } else { 10 };
+
+/// Returns the CPU quota of a slow store, in percent of one core. A debug build needs more to make any progress.
+fn slow_percent() -> u32 {
+    if test_cluster::is_optimized() { 10 } else { 50 }
+}
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Kind {
@@ -73,7 +76,7 @@ impl fmt::Display for Fault {
             Kind::Lossy => write!(f, "host {host} loses a fifth of what it sends"),
             Kind::Late => write!(f, "host {host} is reached 200 ms late"),
             Kind::Narrow => write!(f, "host {host} is sent 8 Mbit a second"),
-            Kind::Slow => write!(f, "host {host} has {SLOW_PERCENT}% of a core"),
+            Kind::Slow => write!(f, "host {host} has {}% of a core", slow_percent()),
             Kind::Frozen => write!(f, "host {host} is paused"),
             Kind::Killed => write!(f, "host {host} is killed"),
         }
@@ -177,7 +180,7 @@ fn group(seed: u64) -> PathBuf {
 
 fn slow_down(pid: Pid, group: &Path) -> Result<()> {
     let (all, is_older) = shares();
-    let quota = SLOW_PERCENT * 1000;
+    let quota = slow_percent() * 1000;
     let write = |file: PathBuf, text: String| std::fs::write(&file, text).with_context(|| format!("write {}", file.display()));
     if !is_older {
         write(all.join("cgroup.subtree_control"), "+cpu".into())?;
