@@ -1,7 +1,7 @@
 //! Requires progress while directed links between nodes stay broken.
 //!
 //! A node is a store and the PD member with its number, and clients reach all nodes. The *core* is a set of nodes that are all
-//! connected both ways, with a majority of the stores and of PD. If there is one, these must hold within a bound:
+//! connected both ways, with a majority of the stores, of PD and of every region. If there is one, these must hold within a bound:
 //!
 //! - Every region commits writes and serves reads, and PD issues timestamps.
 //! - The real client commits a transaction and a batch in each part of the key space, and a watch of all keys gets past them.
@@ -59,7 +59,7 @@ impl World {
         (0..1 << stores).map(subset).find(|nodes| {
             let is_majority = |of: u64| 2 * nodes.iter().filter(|node| **node <= of).count() as u64 > of;
             let reaches_all = |one: &u64| nodes.iter().all(|other| self.are_connected(*one, *other));
-            is_majority(stores) && is_majority(members) && nodes.iter().all(reaches_all)
+            is_majority(stores) && is_majority(members) && nodes.iter().all(reaches_all) && self.has_all_majorities(nodes)
         })
     }
 

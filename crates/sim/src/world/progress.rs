@@ -258,6 +258,12 @@ impl World {
         (self.has_majority_in(newest, core) && self.has_majority_in(known, core)).then_some(newest)
     }
 
+    /// Returns true if a majority of the voters of every region is in the core.
+    pub(super) fn has_all_majorities(&self, core: &[u64]) -> bool {
+        let mut keys = self.initialized_peers().map(|(_, peer)| &peer.region().start_key);
+        keys.all(|key| self.working_region(key, core).is_some())
+    }
+
     fn has_majority_in(&self, region: &Region, core: &[u64]) -> bool {
         let works = |id: &&u64| {
             let voter = region::peer_of(region, PeerId(**id)).filter(|voter| core.contains(&voter.store_id));
