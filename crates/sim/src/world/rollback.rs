@@ -90,7 +90,13 @@ impl World {
         self.must_have(&all, 1);
         let is_reported = |node| self.running(node).is_some_and(|store| store.peers().any(Peer::is_forked));
         if !NODES.into_iter().any(is_reported) {
-            assert!(self.plan().forks.is_empty(), "no replica has noticed the fork");
+            // Replicas compare only their lineages, so they miss a fork that is older than those. The plan also compares ranges.
+            let branch = |facts: &Facts| lineage::branch(&facts.lineage, facts.log.last, facts.commit());
+            for fork in self.plan().forks {
+                let shared = lineage::shared(&branch(&fork.sides[0].best), &branch(&fork.sides[1].best));
+                let is_too_old = shared.start() < shared.end();
+                assert!(is_too_old, "no replica has noticed the fork");
+            }
         }
         let (keep, chosen) = if rng.chance(0.5) {
             (vec![StoreId(1)], intact)
