@@ -121,6 +121,8 @@ impl Options {
                 (options.lease, options.batch_max) = (Duration::ZERO, 1);
             }
             Race::Transfers => {
+                // A read of any other region would raise the new leader's maximum timestamp, and hide the race.
+                options.regions = 1;
                 options.transfers = every(rng, 50, 200);
                 options.txn = TxnOptions {
                     pessimistic: 0.0,

@@ -30,6 +30,8 @@ const SCRIPT_SHARE: f64 = 0.35;
 const STEPS_MAX: u64 = 25;
 /// While faults are injected, the share of requests whose client gets no response, and of which a copy arrives later.
 const UNANSWERED_SHARES: [f64; 3] = [0.01, 0.05, 0.1];
+/// The same share for a request that decides a batch whose other keys are locked. These requests are rare.
+const UNANSWERED_DECISIONS_SHARE: f64 = 0.5;
 /// A copy is delayed by at most one of these.
 const DELAYS_MAX_MS: [u64; 4] = [5, 100, 1_000, 4_000];
 /// Marks the ID of a request whose response the client ignores.
@@ -206,9 +208,12 @@ impl World {
         {
             slot.conditional = Some((*id, to, (**request).clone()));
         }
-        if let Message::WireRequest { id, .. } = &mut message
+        if let Message::WireRequest { id, request } = &mut message
             && self.chaos
-            && slot.rng.chance(slot.unanswered_share)
+            && slot.rng.chance(match &**request {
+                StoreRequest::Apply(batch) if batch.min_commit_ts > 0 => UNANSWERED_DECISIONS_SHARE,
+                _ => slot.unanswered_share,
+            })
         {
             *id |= UNANSWERED;
             self.counts.add("app_request_unanswered");
