@@ -29,7 +29,7 @@ fn rule_unsatisfiable() -> Outcome {
         "zone=far",
     ]);
     let reason = site.must_report(RuleUnsatisfiable, "Add stores with matching labels");
-    assert!(site.follow(&reason, "rule list", &[]).contains("zone=far"));
+    assert!(site.follow(&reason, "placement rule list", &[]).contains("zone=far"));
     site.cluster.add_store().must_be_ready();
     site.restart(3, &["--labels", "zone=far"]);
     site.finish()
@@ -42,7 +42,7 @@ fn zones() -> Outcome {
     }
     site.boot();
     let reason = site.must_report(ZonesNotSpread, "three zones");
-    site.follow(&reason, "scheduler location-labels", &[]);
+    site.follow(&reason, "placement scheduler location-labels", &[]);
     site.cluster.add_store().must_be_ready();
     site.must_report(StoreWithoutZone, "Add the label");
     site.restart(3, &["--labels", "zone=c"]);
@@ -62,7 +62,7 @@ fn single_replica() -> Outcome {
     site.cluster.start_all();
     site.write();
     let reason = site.must_report(SingleReplica, "raise the count to 3");
-    assert!(site.follow(&reason, "rule list", &[]).contains("pd/default"));
+    assert!(site.follow(&reason, "placement rule list", &[]).contains("pd/default"));
     site.ctl(&["rule", "set", "pd/default", "--count", "3"]);
     site.cluster.must_be_replicated();
     site.finish()
