@@ -25,6 +25,9 @@ const REPLICAS: usize = 3;
 const MOVED_WITHIN: Duration = Duration::from_secs(300);
 /// A placement that is unchanged for this long counts as stable.
 const STABLE_FOR: Duration = Duration::from_secs(3);
+/// A drain keeps 32 MiB/s on each store, however slow that makes the log. Here three stores receive through one disk and the same
+/// cores, so each gets about a third of that.
+const SNAPSHOT_RATE: &str = "12MiB";
 const POLL: Duration = Duration::from_millis(200);
 
 /// Returns the limit on the ratio of p99 latency during rebalancing to p99 latency when quiet. Debug builds run slowly and alongside
@@ -47,6 +50,7 @@ async fn run() -> Result<()> {
     let txn: Vec<String> = (0..TXN).map(|region| format!("txn-{region}")).collect();
     let mut config = tempfile::NamedTempFile::new().context("a file for the configuration")?;
     writeln!(config, "{}", callers::split_keys(&raw, &txn))?;
+    writeln!(config, "[transport]\nsnapshot-rate = '{SNAPSHOT_RATE}'")?;
     let config = config.path().display().to_string();
     let mut cluster = Cluster::three(&[&callers::ARGS[..], &["--config", &config]].concat());
     cluster.must_be_replicated();
