@@ -20,14 +20,17 @@ fn use_released_client(cluster: &Cluster, value: &str) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn rolling_upgrade_fails_no_request() {
-    let has_flashback = !has_release() || !matches!(released_version().as_str(), "0.1.0" | "0.2.0");
+    let is_before_0_3 = has_release() && matches!(released_version().as_str(), "0.1.0" | "0.2.0");
     let mut cluster = old_cluster(&[Part::Both; 3], "small.toml");
     let mut load = Load::start(&cluster).await;
     load.run(ROUNDS_FOR_SNAPSHOT).await;
     for node in 0..3 {
         must_wait_for_release(&cluster);
-        let store = cluster.nodes[node].store_id().to_string();
-        ctl(ferrite(), &cluster, &["safe-to-stop", &store, "--wait", "60s"], "");
+        // Those releases do not identify their processes, so all their nodes on this host count as stopping together.
+        if !is_before_0_3 || node == 2 {
+            let store = cluster.nodes[node].store_id().to_string();
+            ctl(ferrite(), &cluster, &["safe-to-stop", &store, "--wait", "60s"], "");
+        }
         cluster.nodes[node].stop();
         must_have_old_formats(&cluster.nodes[node]);
         load.run(ROUNDS_FOR_SNAPSHOT).await;
@@ -38,7 +41,7 @@ async fn rolling_upgrade_fails_no_request() {
         use_released_client(&cluster, &node.to_string());
         let now = cluster.ctl_json(&["tso"])[0]["ts"].to_string();
         let flashback = ["flashback", "--prefix", "unused", "--to-time", &now, "--yes"];
-        if has_flashback || node == 2 {
+        if !is_before_0_3 || node == 2 {
             must_exit(&cluster, &flashback, 0, "");
         } else {
             must_exit(&cluster, &flashback, 2, "finish the upgrade");
