@@ -3,7 +3,7 @@
 use std::fs;
 use std::time::Duration;
 
-use backup::catalog::{Cache, Catalog};
+use backup::catalog::Cache;
 use backup::directory::Directory;
 use backup::prune::{self, Verdict};
 use backup::sections::{self, Section};
@@ -21,7 +21,6 @@ use super::*;
 
 /// All pieces of a section name this one empty file.
 const DATA: &str = "shared.data";
-const FILES_PER_REGION: usize = 3;
 
 /// Each backup has its day as its name and its ID.
 struct Generated(tempfile::TempDir);
@@ -77,6 +76,7 @@ impl Generated {
     }
 
     /// Adds a backup whose files are hard links to those of `original`.
+    #[cfg(target_os = "linux")]
     async fn add_like(&self, day: u64, is_increment: bool, original: &Manifest) {
         let mut manifest = Manifest {
             sections: original.sections.clone(),
@@ -223,6 +223,9 @@ async fn each_section_is_reread_in_its_turn_and_a_modified_one_at_once() {
 /// Generates two chains, and returns how far each step has raised the peak of the resident memory, in MiB.
 #[cfg(target_os = "linux")]
 async fn peak_mib(chain_len: u64, regions: usize, regions_per_section: usize) -> [u64; 3] {
+    use backup::catalog::Catalog;
+    const FILES_PER_REGION: usize = 3;
+
     let peak = || {
         let status = fs::read_to_string("/proc/self/status").unwrap();
         let mut words = status.split_whitespace().skip_while(|word| *word != "VmHWM:");
