@@ -89,7 +89,8 @@ def test_import_into(sql: Sql, tmp_path: Path) -> None:
 
 def test_gc_releases_the_space_of_a_dropped_table(cluster: Cluster, sql: Sql, tmp_path: Path) -> None:
     size = 64 << 20
-    (tmp_path / "rows.csv").write_text("".join(f"{n},{random.randbytes(size // 4096).hex()}\n" for n in range(2048)))
+    # Compression halves hexadecimal digits, but cannot go below `size`.
+    (tmp_path / "rows.csv").write_text("".join(f"{n},{random.randbytes(size // 4096).hex()}\n" for n in range(4096)))
     sql("CREATE TABLE t (id INT PRIMARY KEY, padding BLOB)")
     sql(f"IMPORT INTO t FROM '{tmp_path}/rows.csv'")
     wait_until(cluster.is_replicated, "all replicas to have the rows")
