@@ -181,22 +181,47 @@ pub fn from_unixtime(ctx: &mut Context, row: &Row) -> Result<Value> {
 
 /// As in TiDB, an error in the argument gives NULL, or 0 if the integer form gets an invalid time.
 pub fn unix_timestamp(ctx: &mut Context, call: Call, columns: &[Column], rows: &[u32]) -> Result<Column> {
-    let (held_bytes, eval_type) = (ctx.held_bytes, call.result.eval_type());
-    let mut results = Column::with_capacity(eval_type, rows.len());
-    match call.args[0].operand(ctx, columns, rows) {
-        Ok(times) => (0..rows.len()).for_each(|position| match times.get(position) {
-            ValueRef::Time(time) => results.push(to_unix(ctx, time, call.result).as_ref()),
-            _ => results.push_null(),
+    let is_integer = call.result.eval_type() == EvalType::Int;
+    map_fallible(ctx, call, columns, rows, &|ctx, argument| match argument {
+        Ok(ValueRef::Time(time)) => to_unix(ctx, time, call.result),
+        Err(error) if error.code() == code::WRONG_VALUE && is_integer => Value::Int(0),
+        _ => Value::Null,
+    })
+}
+
+/// Returns the field that counts `UNIT` microseconds. As in TiDB, an error in the argument gives NULL.
+pub fn clock_field<const UNIT: i64>(ctx: &mut Context, call: Call, columns: &[Column], rows: &[u32]) -> Result<Column> {
+    map_fallible(ctx, call, columns, rows, &|_, argument| match argument {
+        Ok(ValueRef::Duration(duration)) => Value::Int(match UNIT {
+            HOUR => duration.fields().hour,
+            MINUTE => duration.fields().minute,
+            SECOND => duration.fields().second,
+            _ => duration.fields().micro,
         }),
+        _ => Value::Null,
+    })
+}
+
+/// Calls `function` with each row's first argument, or with its error. A batch that fails is repeated row by row.
+fn map_fallible(
+    ctx: &mut Context,
+    call: Call,
+    columns: &[Column],
+    rows: &[u32],
+    function: &impl Fn(&Context, Result<ValueRef>) -> Value,
+) -> Result<Column> {
+    let held_bytes = ctx.held_bytes;
+    let mut results = Column::with_capacity(call.result.eval_type(), rows.len());
+    match call.args[0].operand(ctx, columns, rows) {
+        Ok(values) => (0..rows.len()).for_each(|position| results.push(function(ctx, Ok(values.get(position))).as_ref())),
         Err(error) if error.is_abort() => return Err(error),
         Err(_) if rows.len() > 1 => {
             for &row in rows {
                 ctx.held_bytes = held_bytes;
-                results.push(unix_timestamp(ctx, call, columns, &[row])?.get(0));
+                results.push(map_fallible(ctx, call, columns, &[row], function)?.get(0));
             }
         }
-        Err(error) if error.code() == code::WRONG_VALUE && eval_type == EvalType::Int => results.push_int(0),
-        Err(_) => results.push_null(),
+        Err(error) => results.push(function(ctx, Err(error)).as_ref()),
     }
     Ok(results)
 }

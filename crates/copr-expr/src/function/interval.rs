@@ -57,7 +57,7 @@ impl Prepared for Unit {
 /// A number of months or of microseconds.
 struct Interval {
     amount: i128,
-    /// What remains of a fraction that has wrapped around.
+    /// What remains of a fraction that has wrapped around. The result is rounded to microseconds.
     nanos: i64,
     /// The argument was invalid, and `amount` is the closest value.
     is_inexact: bool,
@@ -195,7 +195,7 @@ fn apply(ctx: &mut Context, row: &Row, sign: i128) -> Result<Value> {
         TimeKind::DateTime
     };
     let Interval { amount, nanos, .. } = Interval::read(ctx, row, unit)?;
-    match shift(start, sign * amount + (sign * i128::from(nanos)).div_euclid(1000), unit) {
+    match shift(start, sign * amount + (sign * i128::from(nanos) + 500).div_euclid(1000), unit) {
         Ok(fields) if eval_type == EvalType::Time => Ok(Time::new(fields, kind, row.call.result.fsp()).into()),
         Ok(fields) => Ok(Time::new(fields, kind, if fields.micro == 0 { 0 } else { 6 })
             .to_string()

@@ -126,7 +126,7 @@ fn pattern<'a>(ctx: &mut Context, row: &Row<'a>, flags: usize, has_groups: bool)
 }
 
 /// Rewrites what `regex-syntax` reads differently. In Go, classes have no set operators and a stray brace is a literal.
-/// Go also rejects a repetition of a repetition, such as `a**`.
+/// Go also rejects a repetition of a repetition, such as `a**`, and has no `\u`.
 fn translate(mut rest: &str) -> Result<String> {
     let mut out = String::new();
     let mut in_class = false;
@@ -135,6 +135,7 @@ fn translate(mut rest: &str) -> Result<String> {
         // The number of bytes after `c` that are copied with it.
         let mut extra = 0;
         match c {
+            '\\' if after.starts_with(['u', 'U']) => return Err(error("invalid escape sequence")),
             '\\' => {
                 rest = translate_escape(after, &mut out);
                 continue;

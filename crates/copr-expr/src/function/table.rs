@@ -8,7 +8,7 @@ use std::f64::consts::PI;
 use super::Kernel::{Batch, Lazy, Nullable, Strict};
 use super::*;
 use crate::json::edit;
-use crate::time::SECOND;
+use crate::time::{HOUR, MINUTE, SECOND};
 
 macro_rules! signatures {
     ($(
@@ -322,10 +322,10 @@ signatures! {
     6001 DateFormatSig(Time, Bytes) -> Bytes = Strict(date::format);
     6003 DateDiff(Time, Time) -> Int = Strict(date::date_diff);
     6012 Date(Time) -> Time = Strict(date::date);
-    6013 Hour(Duration) -> Int = Strict(|_, row| Ok(row.duration(0).fields().hour.into()));
-    6014 Minute(Duration) -> Int = Strict(|_, row| Ok(row.duration(0).fields().minute.into()));
-    6015 Second(Duration) -> Int = Strict(|_, row| Ok(row.duration(0).fields().second.into()));
-    6016 MicroSecond(Duration) -> Int = Strict(|_, row| Ok(row.duration(0).fields().micro.into()));
+    6013 Hour(Duration) -> Int = Lazy(date::clock_field::<HOUR>);
+    6014 Minute(Duration) -> Int = Lazy(date::clock_field::<MINUTE>);
+    6015 Second(Duration) -> Int = Lazy(date::clock_field::<SECOND>);
+    6016 MicroSecond(Duration) -> Int = Lazy(date::clock_field::<1>);
     6017 Month(Time) -> Int = Strict(|_, row| Ok(row.time(0).fields().month.into()));
     6018 MonthName(Time) -> Bytes = Strict(date::month_name);
     6022 DayOfMonth(Time) -> Int = Strict(|_, row| Ok(row.time(0).fields().day.into()));

@@ -60,6 +60,40 @@ fn branches_run_only_for_the_selected_rows_that_reach_them() {
 }
 
 #[test]
+fn the_field_of_a_time_is_null_in_the_rows_where_its_argument_fails() {
+    let schema = [field_type(EvalType::Int)];
+    let mut columns = [Column::new(EvalType::Int)];
+    [1, 0, 1].into_iter().for_each(|divisor| columns[0].push_int(divisor));
+    for function in ["Hour", "Minute", "Second", "MicroSecond"] {
+        let quotient = call("IntDivideInt", [int(10203), Expr::column(0, &schema[0])]);
+        let pb = call("IntIsNull", [call(function, [call("CastIntAsDuration", [quotient])])]);
+        let (ctx, mut rows) = (&mut Context::default(), vec![0, 1, 2]);
+        let expression = Expression::build(&pb, &schema, ctx).unwrap();
+        expression.filter(ctx, &columns, &mut rows).unwrap();
+        assert_eq!(rows, [1], "{function}");
+    }
+}
+
+#[test]
+fn an_interval_that_wraps_around_is_rounded() {
+    let arguments = ["2038-01-19 08:59:07", "6148914691236517206", "SECOND_MICROSECOND"].map(string);
+    let sum = eval(&mut Context::default(), &call("AddDateStringString", arguments));
+    assert_eq!(sum, Ok("2232-11-26 08:50:38.236518".into()));
+}
+
+#[test]
+fn a_regular_expression_has_no_unicode_escape() {
+    let matches = |pattern| {
+        eval(
+            &mut Context::default(),
+            &call("RegexpLikeSig", [string("A"), string(pattern)]),
+        )
+    };
+    assert_eq!(matches(r"\x{41}"), Ok(Value::Int(1)));
+    assert!(matches(r"\u0041").is_err());
+}
+
+#[test]
 fn flags_decide_whether_truncation_fails_warns_or_passes() {
     for (flags, expected, warnings) in [
         (0, Err(1292), 0),
