@@ -233,6 +233,9 @@ fn is_comparable(args: &Args) -> bool {
             !args.iter().any(|arg| arg == b"sat")
                 || !(1..args.len()).any(|at| number(at).is_some_and(|number| number < i64::MIN / 2))
         }
+        // Redis lets a group's count of read entries overflow to a negative number.
+        "xgroup" => !(1..args.len())
+            .any(|at| args[at].eq_ignore_ascii_case(b"entriesread") && number(at + 1).is_some_and(|count| count > i64::MAX / 2)),
         "xpending" => !is_small_after(&["idle"]),
         "spop" => args.len() != 2 && !is_small(2),
         "srandmember" | "hrandfield" | "zrandmember" => number(2).is_none_or(|count| count > -10_000),
