@@ -67,7 +67,7 @@ impl Generator {
             }
             requests.extend([words("multi")].into_iter().chain(queued).chain([words("exec")]));
         }
-        requests
+        requests.into_iter().flat_map(without_expired_keys).collect()
     }
 
     fn request(&mut self) -> Args {
@@ -209,6 +209,12 @@ impl Generator {
         };
         text.into_bytes()
     }
+}
+
+/// Redis counts an expired key until something reads it, so `DBSIZE` follows a scan.
+fn without_expired_keys(request: Args) -> impl Iterator<Item = Args> {
+    let counts = request.last().is_some_and(|arg| arg == b"dbsize");
+    counts.then(|| words("scan 0 count 100000")).into_iter().chain([request])
 }
 
 /// Returns true for a command that only a Ferrite pool counts as a change of a watched stream.
