@@ -10,7 +10,7 @@ use std::borrow::Cow;
 use std::cell::OnceCell;
 
 use crate::function::{Kernel, logic};
-use crate::{Column, Context, Data, FieldType, Result, ValueRef};
+use crate::{Column, Context, Data, FieldType, Result, SqlType, ValueRef};
 pub(crate) use build::too_deep;
 use operand::Index;
 pub(crate) use operand::{Element, Operand, zip, zip_into};
@@ -66,6 +66,11 @@ impl Expression {
         }
     }
 
+    /// Returns the arguments of a call. A column or a constant has none.
+    pub(crate) fn args(&self) -> &[Expression] {
+        if let Node::Call { args, .. } = &self.node { args } else { &[] }
+    }
+
     /// Appends the indexes of the columns that the expression reads, unless they are already in the list.
     pub fn collect_columns(&self, columns: &mut Vec<usize>) {
         match &self.node {
@@ -79,6 +84,18 @@ impl Expression {
     ///
     /// The columns must have the types of the schema. Those that the expression does not read may be empty.
     pub fn eval<'a>(&'a self, ctx: &mut Context, columns: &'a [Column], rows: &[u32]) -> Result<Cow<'a, Column>> {
+        let column = self.eval_unrounded(ctx, columns, rows)?;
+        Ok(match column.data() {
+            // TiDB computes a FLOAT as a double, and rounds it when it passes it to an aggregate or a sort.
+            Data::Real(values) if self.field_type.tp == SqlType::Float && self.as_column().is_none() => {
+                let rounded = values.iter().map(|&value| f64::from(value as f32)).collect();
+                Cow::Owned(Column::from_parts(Data::Real(rounded), column.nulls().to_vec()))
+            }
+            _ => column,
+        })
+    }
+
+    fn eval_unrounded<'a>(&'a self, ctx: &mut Context, columns: &'a [Column], rows: &[u32]) -> Result<Cow<'a, Column>> {
         ctx.held_bytes = 0;
         let Operand { column, index } = self.operand(ctx, columns, rows)?;
         Ok(match index {
@@ -93,7 +110,7 @@ impl Expression {
 
     /// Keeps the `rows` for which the expression is true.
     pub fn filter(&self, ctx: &mut Context, columns: &[Column], rows: &mut Vec<u32>) -> Result<()> {
-        let conditions = self.eval(ctx, columns, rows)?;
+        let conditions = self.eval_unrounded(ctx, columns, rows)?;
         let mut kept = 0;
         // Copying unconditionally avoids a branch that depends on the data.
         let mut keep_if = |position: usize, is_true: bool| {

@@ -73,12 +73,16 @@ fn decimal_product(call: Call, a: &Decimal, b: &Decimal) -> Result<Decimal> {
 }
 
 /// The integer digits that TiDB holds for a value, including leading zeros. It takes those of a column from the store's chunk
-/// ([`Decimal::to_chunk`]), and computes in whole words.
+/// ([`Decimal::to_chunk`]), parses a time's number from text, and computes in whole words.
 fn reserved_digits(source: &Expression, value: &Decimal) -> usize {
-    if source.as_constant().is_some() || source.as_column().is_some() {
-        value.integer_digits().max(1)
-    } else {
+    let is_computed = match source.args() {
+        [only] => !matches!(only.field_type().eval_type(), EvalType::Time | EvalType::Duration),
+        args => !args.is_empty(),
+    };
+    if is_computed {
         value.integer_digits().next_multiple_of(Decimal::WORD_DIGITS)
+    } else {
+        value.integer_digits().max(1)
     }
 }
 

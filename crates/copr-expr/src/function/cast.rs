@@ -97,7 +97,7 @@ fn convert_to_time(ctx: &mut Context, row: &Row) -> Result<Time> {
             let kind = if year == 0 { TimeKind::Date } else { TimeKind::DateTime };
             Ok(Time::new(Fields::date(year, 0, 0), kind, 0))
         }
-        ValueRef::Real(0.0) => Ok(Time::default()),
+        ValueRef::Real(zero @ 0.0) if zero.is_sign_positive() => Ok(Time::default()),
         ValueRef::Int(0) => Ok(Time::default().with_type(kind, 0)),
         ValueRef::Int(number) => Time::checked(ctx, Time::from_number(ctx, number)?.fields(), kind, fsp),
         ValueRef::Real(number) => Time::parse_number(ctx, &number.to_string(), kind, fsp),

@@ -68,6 +68,7 @@ pub fn to_int(ctx: &mut Context, row: &Row) -> Result<Value> {
         ValueRef::Json(_) => json_to_int(ctx, row.json(0), unsigned)?,
         ValueRef::Time(time) => time.to_integer(&ctx.zone)?,
         ValueRef::Duration(duration) if row.call.result.tp == SqlType::Year => duration.today(ctx)?.fields().year,
+        ValueRef::Duration(duration) if row.call.arg_type(0).decimal == 0 => duration.to_number(0).to_scaled(0) as i64,
         ValueRef::Duration(duration) => duration.round(0).to_number(0).to_scaled(0) as i64,
         ValueRef::Decimal(value) => {
             let (bits, overflows) = saturate(value.round(0).to_scaled(0), unsigned);

@@ -205,9 +205,12 @@ impl Time {
         rounded.ok_or_else(|| Error::wrong_datetime(&self))
     }
 
-    /// Rounds to seconds, and returns the number `YYYYMMDD` or `YYYYMMDDhhmmss`.
+    /// Rounds to seconds, and returns the number `YYYYMMDD` or `YYYYMMDDhhmmss`. Digits that a precision of 0 hides are dropped.
     pub(crate) fn to_integer(self, zone: &TimeZone) -> Result<i64> {
-        let digits = self.rounded_fields(zone, 0)?.digits();
+        let digits = match self.fsp() {
+            0 => self.fields().digits(),
+            _ => self.rounded_fields(zone, 0)?.digits(),
+        };
         Ok(if self.kind() == TimeKind::Date {
             digits / 1_000_000
         } else {

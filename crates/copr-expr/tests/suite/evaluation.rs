@@ -304,6 +304,59 @@ fn a_cast_to_the_same_precision_does_not_round_hidden_digits() {
 }
 
 #[test]
+fn a_cast_to_an_integer_drops_hidden_digits() {
+    let ctx = &mut select_context("UTC");
+    let time = Time::parse(ctx, "2024-01-31 12:00:00.5", TimeKind::DateTime, 1).unwrap();
+    let json = || {
+        call(
+            "CastTimeAsJson",
+            [Expr::constant(ValueRef::Time(time), &field_type(EvalType::Time))],
+        )
+    };
+    let in_seconds = |name, eval_type| {
+        let target = FieldType {
+            decimal: 0,
+            ..field_type(eval_type)
+        };
+        Expr::call(name, vec![json()], &target).unwrap()
+    };
+    let of_time = call("CastTimeAsInt", [in_seconds("CastJsonAsTime", EvalType::Time)]);
+    let of_duration = call("CastDurationAsInt", [in_seconds("CastJsonAsDuration", EvalType::Duration)]);
+    assert_eq!(
+        [eval(ctx, &of_time), eval(ctx, &of_duration)],
+        [20_240_131_120_000, 120_000].map(|number| Ok(Value::Int(number)))
+    );
+}
+
+#[test]
+fn a_float_is_rounded_for_an_aggregate_but_not_for_a_filter() {
+    let ctx = &mut select_context("UTC");
+    let float = |text| Expr::call("CastStringAsReal", vec![string(text)], &FieldType::new(SqlType::Float)).unwrap();
+    assert_eq!(eval(ctx, &float("0.015")), Ok(Value::Real(0.015f32.into())));
+    let (tiny, mut rows) = (Expression::build(&float("1e-50"), &[], ctx).unwrap(), vec![0]);
+    tiny.filter(ctx, &[], &mut rows).unwrap();
+    assert_eq!(rows, [0]);
+}
+
+#[test]
+fn a_negative_zero_is_not_a_time() {
+    let time = call("CastRealAsTime", [call("CastStringAsReal", [string("-0")])]);
+    assert_eq!(eval(&mut select_context("UTC"), &time), Ok(Value::Null));
+}
+
+#[test]
+fn a_time_leaves_room_for_65_more_digits_in_a_product() {
+    let nines = Expr::constant(
+        ValueRef::Decimal(&"9".repeat(65).parse().unwrap()),
+        &field_type(EvalType::Decimal),
+    );
+    let time = call("CastTimeAsDecimal", [call("CastIntAsTime", [int(20_240_131_120_000)])]);
+    let product = call("Concat", [call("MultiplyDecimal", [nines, time])]);
+    let expected = format!("20240131119999{}79759868880000", "9".repeat(51));
+    assert_eq!(eval(&mut select_context("UTC"), &product), Ok(expected.as_str().into()));
+}
+
+#[test]
 fn edge_cases_follow_tidb_and_not_mysql() {
     let decimal = |text: &str| Expr::constant(ValueRef::Decimal(&text.parse().unwrap()), &field_type(EvalType::Decimal));
     let long = format!("{}.{}", "9".repeat(18), "9".repeat(30));
