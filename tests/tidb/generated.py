@@ -14,10 +14,12 @@ import sys
 import time
 from collections import Counter
 from dataclasses import dataclass, replace
+from functools import partial
 
 import generated_queries as queries
 import pymysql
 from differential_session import Session
+from generated_exclusions import Difference, reason_to_exclude
 from generated_queries import Expression
 
 ROUNDS_MIN = 4
@@ -30,9 +32,10 @@ AGGREGATES = ["COUNT", "SUM", "AVG", "MIN", "MAX", "BIT_AND", "BIT_OR", "BIT_XOR
 
 # TiDB pushes few projections down, so a value is read through an aggregate over groups of one row.
 VALUE = "SELECT /*+ AGG_TO_COP(), HASH_AGG() */ n, MAX({sql}) FROM {source} GROUP BY n"
+GROUPS = "SELECT /*+ AGG_TO_COP(), HASH_AGG() */ MIN(n), COUNT(*) FROM {source} GROUP BY ({sql})"
 SHAPES = [
     ["SELECT n FROM {source} WHERE {sql}"],
-    ["SELECT /*+ AGG_TO_COP(), HASH_AGG() */ MIN(n), COUNT(*) FROM {source} GROUP BY ({sql})"],
+    [GROUPS],
     [f"SELECT n FROM {{source}} ORDER BY ({{sql}}) {direction}, n LIMIT 7" for direction in ["ASC", "DESC"]],
     [f"SELECT /*+ AGG_TO_COP(), HASH_AGG() */ {name}({{sql}}) FROM {{source}} GROUP BY n % 5" for name in AGGREGATES],
     [f"SELECT /*+ AGG_TO_COP(), STREAM_AGG() */ {name}({{sql}}), COUNT(*) FROM {{source}}" for name in AGGREGATES],
@@ -120,21 +123,28 @@ class Checker:
 
     def describe(self, query: Query) -> str | None:
         expected, actual = self.run(query, is_pushed=False), self.run(query, is_pushed=True)
+        if reason := self.reason_to_exclude(query, expected, actual):
+            self.counts[f"excluded: {reason}"] += 1
+            return None
+        operands = [self.values(str(operand), query.rows) for operand in query.expression.operands or [query.expression]]
+        return f"{query.statement(is_pushed=True)}\n  operands {operands}\n  TiDB  {expected}\n  store {actual}"
+
+    def reason_to_exclude(self, query: Query, expected: Result, actual: Result) -> str | None:
         if expected == actual:
-            reason = "the date changed between the two runs"
-        elif self.run_unvectorized(query) != expected:
-            reason = "TiDB's vectorized and row evaluators disagree"
-        else:
-            operands = [self.values(operand, query.rows) for operand in query.expression.operands or [query.expression]]
-            return f"{query.statement(is_pushed=True)}\n  operands {operands}\n  TiDB  {expected}\n  store {actual}"
-        self.counts[f"excluded: {reason}"] += 1
-        return None
+            return "the date changed between the two runs"
+        calls = [Query(VALUE, operand, query.rows) for operand in query.expression.operands if operand.operands]
+        if any(self.run_unvectorized(part) != self.run(part, is_pushed=False) for part in [query, *calls]):
+            return "TiDB's vectorized and row evaluators disagree"
+        tidb_error, store_error = (result.message if isinstance(result, Failure) else "" for result in [expected, actual])
+        values = partial(self.values, rows=query.rows)
+        groups = len(expected) if query.shape == GROUPS and isinstance(expected, list) else None
+        return reason_to_exclude(Difference(query.expression, groups, tidb_error, store_error, values))
 
     def differs(self, query: Query) -> bool:
         return self.run(query, is_pushed=False) != self.run(query, is_pushed=True)
 
-    def values(self, expression: Expression, rows: range) -> list[bytes | None]:
-        result = self.run(Query("SELECT {sql} FROM {source}", expression, rows), is_pushed=False)
+    def values(self, sql: str, rows: range) -> list[bytes | None]:
+        result = self.run(Query("SELECT {sql} FROM {source}", Expression(sql), rows), is_pushed=False)
         return [] if isinstance(result, Failure) else [value for (value,) in result]
 
     def is_pushed(self, statement: str) -> bool:
@@ -178,6 +188,8 @@ def main() -> int:
     print(*(f"{count:8} {what}" for what, count in checker.counts.most_common()), sep="\n")
     print(f"seeds {arguments.seed} to {seed - 1}: {len(differences)} differences")
     assert checker.counts["compared"] > (seed - arguments.seed) * QUERIES_PER_ROUND / 2, "most queries were not pushed down"
+    excluded = sum(count for what, count in checker.counts.items() if what.startswith("excluded"))
+    assert excluded < checker.counts["compared"] / 10, "too many differences were excluded"
     return 1 if differences else 0
 
 
