@@ -156,6 +156,8 @@ def test_analyze_finds_the_distribution(sql: Sql) -> None:
     sql("ANALYZE TABLE t ALL COLUMNS")
     histograms = sql(f"SHOW STATS_HISTOGRAMS WHERE db_name = '{sql.database}'")
     assert {row[3]: row[6] for row in histograms} == {"id": 1000, "kind": 10, "name": 1000, "by_kind": 10}
+    # By default, TiDB guesses if it cannot load the histogram in 100 ms.
+    sql("SET tidb_stats_load_sync_wait = 30000")
     assert float(sql("EXPLAIN SELECT * FROM t WHERE kind = 3")[0][1]) == 100
 
 
