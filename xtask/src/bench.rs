@@ -52,12 +52,13 @@ pub struct Args {
     bench: Vec<String>,
 }
 
-/// What a release build of `ferrite-bench` measures. Its benchmarks share one selection, because another would compile the
-/// dependencies again.
-const PACKAGES: &[&str] = &["ferrite-server", "ferrite-cache-proxy", "ferrite-bench"];
 const HARNESS: &[&str] = &["ferrite-bench"];
 /// The selection of `cargo install`.
 const SERVER: &[&str] = &["ferrite-server"];
+/// The harness needs no further features, so this reuses the build of [`SERVER`].
+const PACKAGES: &[&str] = &["ferrite-server", "ferrite-bench"];
+/// The proxy's dependencies have more features, so this compiles most of the server again.
+const WITH_PROXY: &[&str] = &["ferrite-server", "ferrite-cache-proxy", "ferrite-bench"];
 
 pub fn run(args: &Args) -> Result<bool> {
     if has_flag(&args.bench, &["--help", "-h"]) {
@@ -74,7 +75,7 @@ pub fn run(args: &Args) -> Result<bool> {
         return Ok(report.finish());
     }
     if args.bench[0] == "cache-proxy-dpdk" {
-        report.stage("bench", || dpdk::bench(PACKAGES, &args.bench[1..]));
+        report.stage("bench", || dpdk::bench(WITH_PROXY, &args.bench[1..]));
         return Ok(report.finish());
     }
     if args.bench[0] == "clients" {
@@ -88,7 +89,7 @@ pub fn run(args: &Args) -> Result<bool> {
     let mut bench = command(&args.bench)?;
     report.command("bench", &mut bench);
     if args.bench == ["cache-proxy"] {
-        report.stage("bench with DPDK", || dpdk::bench(PACKAGES, &[]));
+        report.stage("bench with DPDK", || dpdk::bench(WITH_PROXY, &[]));
     }
     Ok(report.finish())
 }
@@ -118,8 +119,9 @@ fn builds(arguments: &[String]) -> Vec<(Profile, &'static [&'static str])> {
     match (may_be_slow, names_servers(arguments)) {
         (true, true) => vec![(Profile::Dev, HARNESS)],
         (true, false) => vec![(Profile::Dev, HARNESS), (Profile::Release, SERVER)],
-        (false, true) if arguments[0] != "cache-proxy" => vec![(Profile::Release, HARNESS)],
-        (false, _) => vec![(Profile::Release, PACKAGES)],
+        (false, _) if arguments[0] == "cache-proxy" => vec![(Profile::Release, WITH_PROXY)],
+        (false, true) => vec![(Profile::Release, HARNESS)],
+        (false, false) => vec![(Profile::Release, PACKAGES)],
     }
 }
 
@@ -356,5 +358,6 @@ mod tests {
         }
         assert!(builds("apply --ferrite new") == [(Profile::Release, HARNESS)]);
         assert!(builds("apply") == [(Profile::Release, PACKAGES)]);
+        assert!(builds("cache-proxy --ferrite new") == [(Profile::Release, WITH_PROXY)]);
     }
 }

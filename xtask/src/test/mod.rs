@@ -297,8 +297,8 @@ fn selection(report: &mut Report, scope: &Scope, arguments: &[String]) -> Result
     );
     build_server_for(&selected)?;
     let mut test = workspace::cargo(&["test", "--locked"]);
-    // Naming a package would deselect the default ones.
-    if !packages::named(&arguments).is_empty() {
+    // Naming a package would deselect the default ones. Only the debug build is shared with the whole workspace.
+    if !packages::named(&arguments).is_empty() && !arguments.contains(&"--release") {
         test.args(["--package", workspace::FEATURES]);
     }
     test.args(&arguments);
