@@ -61,7 +61,7 @@ impl Pages {
             StatusCode::OK,
             &json!({
                 "version": env!("CARGO_PKG_VERSION"),
-                "commit": base::BUILD_COMMIT,
+                "commit": env!("FERRITE_COMMIT"),
                 "uptime_seconds": MonoTime::now().since(self.start).as_secs(),
                 "store": {
                     "used_bytes": stats.used, "max_bytes": stats.size_max, "disk_free_bytes": stats.disk_free,

@@ -172,6 +172,13 @@ fn invalid_requests_get_specific_statuses() {
 }
 
 #[test]
+fn status_names_the_commit() {
+    let dir = tempfile::tempdir().expect("a folder");
+    let status = start(dir.path(), &[]).stats();
+    assert_ne!(status["commit"].as_str().expect("text"), "unknown");
+}
+
+#[test]
 fn stalled_upload_gets_408() {
     let dir = tempfile::tempdir().expect("a folder");
     let server = start_with(dir.path(), "[server]\nidle = \"1s\"\n");
