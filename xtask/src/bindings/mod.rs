@@ -84,8 +84,8 @@ enum Verb {
         /// Run only these languages, which may include `rust`.
         #[arg(long, value_name = "LANGUAGE")]
         only: Vec<String>,
-        /// Operations per language.
-        #[arg(long, default_value_t = 200_000)]
+        /// Operations per language. With fewer, Java's JIT compiler is still growing when memory is first sampled.
+        #[arg(long, default_value_t = 1_000_000)]
         operations: u64,
         /// Run 10 million operations per language.
         #[arg(long, conflicts_with = "operations")]
