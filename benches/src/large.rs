@@ -104,8 +104,10 @@ async fn exercise(args: &Args, database: &mut Database) -> Result<()> {
                 .with_context(|| format!("{phase:?}"))?;
             println!("{phase:?}, {:.0} s: {result}; {}", seconds_since(began), load.take_report());
         }
-        tokio::time::sleep(end.since(MonoTime::now())).await;
-        println!("Afterwards: {}", load.take_report());
+        if MonoTime::now() < end {
+            tokio::time::sleep(end.since(MonoTime::now())).await;
+            println!("Afterwards: {}", load.take_report());
+        }
         load.stop();
         Ok(())
     };
