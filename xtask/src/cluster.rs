@@ -229,6 +229,17 @@ struct Common {
 }
 
 impl Chaos {
+    fn needs(&self) -> Vec<needs::Need> {
+        let own = match self {
+            Chaos::Network { .. } => needs::NETWORK.to_vec(),
+            Chaos::PowerCut { .. } | Chaos::DiskFull { .. } | Chaos::Remedies { .. } => needs::DISKS.to_vec(),
+            Chaos::Everything { .. } => [needs::DISKS, needs::NETWORK].concat(),
+            Chaos::Purges { .. } => purges::needs(),
+            _ => Vec::new(),
+        };
+        [own, needs::of_tests(CLUSTER_TESTS)].concat()
+    }
+
     fn has_seed(&self) -> bool {
         !matches!(
             self,
@@ -247,12 +258,7 @@ pub fn run(args: &Args) -> Result<bool> {
         args.seed.is_none() || args.chaos.has_seed(),
         "this test has a fixed schedule; omit --seed"
     );
-    match args.chaos {
-        Chaos::Network { .. } => system::ensure_with(needs::NETWORK)?,
-        Chaos::PowerCut { .. } | Chaos::DiskFull { .. } => system::ensure_with(needs::DISKS)?,
-        Chaos::Everything { .. } => system::ensure_with(&[needs::DISKS, needs::NETWORK].concat())?,
-        _ => system::ensure()?,
-    }
+    system::ensure_with(&args.chaos.needs())?;
     let (name, dev, variables) = match &args.chaos {
         Chaos::Upgrade => return upgrade(args),
         Chaos::Recipes => return recipes(args),

@@ -7,9 +7,9 @@ use std::process::Command;
 use anyhow::{Context, Result, bail};
 
 use crate::stage::{self, Outcome, Report};
-use crate::workspace;
+use crate::{needs, system, workspace};
 
-/// Run coverage-guided fuzzers on stable Rust. Requires a C++ compiler.
+/// Run coverage-guided fuzzers on stable Rust.
 ///
 ///   cargo xtask fuzz                            list the targets
 ///   cargo xtask fuzz cache_proxy --seconds 300  run every target with this prefix
@@ -77,6 +77,7 @@ pub fn run(args: &Args) -> Result<bool> {
             args.targets.join(" or ")
         );
     }
+    system::ensure_with(&prerequisites(&selected))?;
     let mut report = Report::new("fuzz");
     report.stage("build", || build(&selected));
     if !report.has_failed() {
@@ -85,6 +86,12 @@ pub fn run(args: &Args) -> Result<bool> {
         }
     }
     Ok(report.finish())
+}
+
+/// libFuzzer is written in C++, and a feature has the name of its package.
+fn prerequisites(selected: &[&Target]) -> Vec<needs::Need> {
+    let of_package = |target: &&Target| needs::of_build(&format!("ferrite-{}", target.feature));
+    selected.iter().flat_map(of_package).copied().chain([needs::CXX]).collect()
 }
 
 /// Parses the targets' names and features from their manifest.
@@ -175,6 +182,20 @@ fn fuzz(args: &Args, target: &Target) -> Result<Outcome> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_the_targets_of_thumbnails_require_an_assembler() {
+        for target in targets(include_str!("../../fuzz/Cargo.toml")) {
+            let programs = Vec::from_iter(prerequisites(&[&target]).into_iter().map(|(program, _)| program));
+            assert!(programs.contains(&"c++"), "{}", target.name);
+            assert_eq!(
+                programs.contains(&"nasm"),
+                target.name.starts_with("thumbnails"),
+                "{}",
+                target.name
+            );
+        }
+    }
 
     #[test]
     fn every_target_has_a_file_and_a_feature() {

@@ -22,8 +22,9 @@ pub const ROCKSDB: Need = ("ldb", "rocksdb-tools");
 pub const HEIF: Need = ("heif-enc", "libheif-examples");
 /// Newer distributions ship libheif's codecs separately. On older ones, this apt pattern matches nothing.
 pub const HEIF_PLUGINS: &str = "?name(^libheif-plugin-libde265$)|?name(^libheif-plugin-x265$)";
+pub const CXX: Need = ("c++", "g++");
 /// Builds the thumbnail service's codecs.
-pub const CODECS: &[Need] = &[("c++", "g++"), ("cmake", "cmake"), ("nasm", "nasm"), ("perl", "perl")];
+pub const CODECS: &[Need] = &[CXX, ("cmake", "cmake"), ("nasm", "nasm"), ("perl", "perl")];
 pub const NETWORK: &[Need] = &[("ip", "iproute2"), ("nft", "nftables"), ("unshare", "util-linux")];
 pub const LIBDPDK: Need = ("/usr/include/dpdk/rte_ethdev.h", "libdpdk-dev");
 /// Builds the cache proxy's feature `dpdk`, and prepares a veth for it.

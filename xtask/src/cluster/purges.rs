@@ -5,10 +5,15 @@ use anyhow::{Result, ensure};
 use crate::stage::{self, Report};
 use crate::test::output;
 use crate::workspace::{self, Profile};
-use crate::{seed, system};
+use crate::{needs, seed, system};
 
 /// Each service with its integration tests.
 const SERVICES: [(&str, &str); 2] = [("ferrite-build-cache", "suite"), ("ferrite-thumbnails", "thumbnails")];
+
+pub fn needs() -> Vec<needs::Need> {
+    let of_service = |(package, _)| [needs::of_build(package), &needs::of_tests(package)].concat();
+    [SERVICES.map(of_service).concat(), needs::DISKS.to_vec()].concat()
+}
 
 pub fn run(args: &super::Args, seconds: u32) -> Result<bool> {
     ensure!(!args.rocksdb, "the model of purges does not support --rocksdb");
