@@ -92,7 +92,8 @@ async fn measure_base(args: &Args, size: Size) -> Result<Vec<(Work, Counts)>> {
 }
 
 async fn measure_grown(args: &Args, size: Size, dimension: Dimension, base: &[(Work, Counts)]) -> Result<Vec<Outcome>> {
-    let mut subject = Subject::start(&args.ferrite, &args.dir, size.grown(dimension)).await?;
+    let start = || Subject::start(&args.ferrite, &args.dir, size.grown(dimension));
+    let mut subject = start().await?;
     let mut outcomes: Vec<Outcome> = Vec::new();
     for &(work, base) in base {
         let idle = outcomes.first().map(|idle| idle.grown);
@@ -109,11 +110,16 @@ async fn measure_grown(args: &Args, size: Size, dimension: Dimension, base: &[(W
                 .filter(|count| !args.small || !matches!(count, Count::Cpu | Count::JobCpu)),
         );
         let mut grown = Counts::UNKNOWN;
-        for _ in 0..RUNS_MAX {
+        for run in 0..RUNS_MAX {
+            if run > 0 && work == Work::UnsafeRecovery {
+                // It has left too few stores for another run.
+                drop(subject);
+                subject = start().await?;
+            }
             let counts = work.measure(&mut subject).await.with_context(|| name(&work))?;
             excessive.retain(|count| counts.exceeds(*count, scale(*count) * base[*count], idle.as_ref()));
             grown = grown.min(&counts);
-            if excessive.is_empty() || work == Work::UnsafeRecovery {
+            if excessive.is_empty() {
                 break;
             }
         }

@@ -92,6 +92,9 @@ pub async fn standby(subject: &Subject) -> Result<[Counts; 2]> {
     let mut follower =
         Coordinator::start(database.ctl_command(&format!("migrate --follow --txn {source} --keyspace {target}"))?)?;
     let copy = follower.during(database, catch_up(database)).await?;
+    // The stores would otherwise compact the copy a few seconds later.
+    database.ctl("compact").await?;
+    subject.wait_until_hibernated().await?;
     subject.wait_until_quiet().await?;
     let follow = async {
         commit(subject).await?;

@@ -134,6 +134,7 @@ impl Subject {
             run: 0,
         };
         subject.create_regions().await.context("create the regions")?;
+        subject.empty_logs().await.context("empty the Raft logs")?;
         subject.create_tenants().await.context("create the tenants")?;
         subject.load().await.context("load the data")?;
         subject.database.ctl("compact").await?;
@@ -202,7 +203,28 @@ impl Subject {
             Ok(())
         })
         .await?;
-        self.split((1..self.size.idle_regions).map(idle_key)).await
+        self.split((1..self.size.idle_regions).map(idle_key)).await?;
+        for_each(self.size.idle_regions, async |at| {
+            self.commit([idle_key(at)], at, TxnOptions::default()).await
+        })
+        .await
+    }
+
+    /// Removes the few entries of the idle regions, as the removal of any keyspace does. Otherwise a purge copies them into blocks of
+    /// up to 128 KiB, and reading one entry reads its whole block. That cost is limited, but would begin at another time in each
+    /// cluster.
+    async fn empty_logs(&self) -> Result<()> {
+        for line in ["create removed", "disable removed", "remove removed --yes"] {
+            self.database.ctl(&format!("keyspace {line}")).await?;
+        }
+        poll("the erasure", TIMEOUT, async || {
+            for store in self.database.running_stores() {
+                let erased = tokio::fs::read(store.data_dir().join("store/erased-keyspaces")).await?;
+                ensure!(!erased.is_empty(), "store {} has not finished", store.store_id());
+            }
+            Ok(())
+        })
+        .await
     }
 
     async fn split(&self, keys: impl Iterator<Item = String>) -> Result<()> {
@@ -244,19 +266,15 @@ impl Subject {
     }
 
     async fn load(&self) -> Result<()> {
-        let (batches, options) = (self.size.rows / BATCH_ROWS, TxnOptions::default);
+        let batches = self.size.rows / BATCH_ROWS;
         self.write_rows().await?;
         for_each(2 * batches, async |at| {
             let pairs = rows(at).map(|row| (raw_key(row), self.values.get(row)));
             Ok(self.database.raw.batch_put(pairs).await?)
         })
         .await?;
-        for_each(self.size.idle_regions, async |at| {
-            self.commit([idle_key(at)], at, options()).await
-        })
-        .await?;
         for version in 0..self.size.versions {
-            self.commit([HOT_KEY.to_owned()], version, options()).await?;
+            self.commit([HOT_KEY.to_owned()], version, TxnOptions::default()).await?;
         }
         Ok(())
     }
