@@ -49,6 +49,12 @@ pub fn snapshot_time(manifest: &Manifest) -> WallTime {
     }
 }
 
+/// Returns the highest timestamp at which a backup has read. Release 0.5.0 could take a standby's point from after its snapshot.
+pub fn newest_ts(manifest: &Manifest) -> Ts {
+    let points = manifest.standby_points.iter().map(|point| point.ts);
+    Ts(points.fold(manifest.snapshot_ts, u64::max))
+}
+
 /// The encoding of the backup's keys, which is the same in API V1 with and without TTL.
 pub(crate) fn api(manifest: &Manifest) -> ApiVersion {
     let is_v2 = manifest.api_version == ApiVersion::V2.name();

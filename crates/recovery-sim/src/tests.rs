@@ -73,6 +73,7 @@ const FINDS: &[(u64, &str)] = &[
         708_160,
         "schedule,kill-agent:pick=5,wait:pick=4,restore-latest,restore-latest:on=1:keys=b:lose@39",
     ),
+    (1_149_157_706, "standby:keys=a,upgrade,backup:on=1:stall@31"),
     (0, "flashback:abandon@90,schedule:pick=1"),
     (0, "switch-over:abandon@175,give-up"),
     (1, "switch-over:abandon@440,fail-over"),

@@ -6,13 +6,15 @@ use std::fs;
 use std::time::Duration;
 
 use base::WallTime;
+use base::expiry::Expiry;
 use client::{KeyRange, Keyspace};
-use proto::ferrite_backup::{LogHeader, Manifest, Mark, Marks};
+use proto::ferrite_backup::{LogHeader, Manifest, Mark, Marks, StandbyPoint};
 use proto::keyspacepb::KeyspaceMeta;
 
 use self::fixture::{Backups, DAY_MS, ts};
 use super::*;
 use crate::log::Target;
+use crate::log::changes::{self, Change};
 use crate::prune::{self, Verdict};
 use crate::summary::{MANIFEST, STARTED};
 use crate::{Selection, span};
@@ -276,4 +278,32 @@ async fn the_backup_of_a_copy_never_replaces_that_of_its_original() {
     backups.write(&format!("{}/{claim}", ownership::DIRECTORY), b"");
     assert!(backups.latest("").await.starts_with("original; copy is newer"));
     assert_eq!(verdicts().await, [Verdict::KeepLatest, Verdict::KeepForeign]);
+}
+
+#[tokio::test]
+async fn a_pair_may_be_as_new_as_a_standby_point_after_the_snapshot() {
+    let backups = Backups::new();
+    let change = Change {
+        key: "a".into(),
+        value: Some("value".into()),
+        start_ts: ts(1),
+        commit_ts: ts(3),
+        expires_at: Expiry::NEVER,
+    };
+    let (file, content) = changes::encode(vec![change], "1_0.data".to_owned()).unwrap();
+    for (point_day, defects) in [(2, 1), (3, 0)] {
+        let name = format!("point-{point_day}");
+        let edit = |manifest: &mut Manifest| {
+            manifest.pieces[0].file = Some(file.clone());
+            manifest.standby_points = vec![StandbyPoint {
+                span: Some(manifest.spans[0].clone()),
+                ts: ts(point_day).0,
+                source_ts: 1,
+            }];
+        };
+        backups.add_with(&name, 1, edit).await;
+        backups.write(&format!("{name}/{}", file.name), &content);
+        let verified = verify_all(&backups.location(&name), &ReadOptions::default(), &|_| {}).await;
+        assert_eq!(verified.unwrap()[0].1.errors().len(), defects, "{name}");
+    }
 }

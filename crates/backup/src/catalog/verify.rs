@@ -2,13 +2,12 @@
 
 use std::collections::BTreeSet;
 
-use base::Ts;
 use futures::{Stream, StreamExt, stream};
 
 use super::{Catalog, FILES_AT_ONCE};
 use crate::directory::Directory;
 use crate::log::{self, LogSummary};
-use crate::stored::{Backup, verify_file};
+use crate::stored::{Backup, newest_ts, verify_file};
 use crate::summary::{MANIFEST, Summary};
 use crate::tikv::TikvBackup;
 use crate::{Error, Location, Progress, ReadOptions, Report, Result};
@@ -111,7 +110,7 @@ async fn verify_chain(
         .iter()
         .filter(|backup| !valid.contains(&backup.directory.location.to_string()));
     let checks = stream::iter(unchecked).flat_map(|backup| {
-        let ts = Ts(backup.manifest.snapshot_ts);
+        let ts = newest_ts(&backup.manifest);
         backup.files().map(move |file| {
             let bytes = file.as_ref().map_or(0, |(.., file)| file.bytes);
             let check = async move {

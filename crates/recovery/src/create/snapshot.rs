@@ -29,7 +29,7 @@ const BREAK_DURATION_MS: u64 = 600_000;
 #[derive(Clone)]
 pub struct Survey<'a> {
     cluster: &'a Cluster,
-    /// Taken first, so that a job which the lists lack has written nothing before it.
+    /// Precedes the lists, so that a job which they lack has written nothing before it. No standby's point is later.
     now: Ts,
     history: History,
     /// Of the unfinished and succeeded ones, only those on some of the keys.
@@ -40,10 +40,18 @@ pub struct Survey<'a> {
 
 impl<'a> Survey<'a> {
     pub async fn take(cluster: &'a Cluster, spans: &[Span]) -> Result<Survey<'a>> {
-        let now = cluster.timestamp().await?;
-        let (mut history, mut jobs) = (breaks::list(cluster, spans).await?, lease::list(cluster).await?);
+        let list = async || Ok::<_, Error>((breaks::list(cluster, spans).await?, lease::list(cluster).await?));
+        let mut now = cluster.timestamp().await?;
+        let (mut history, mut jobs) = list().await?;
         let mut standbys = lease::recorded(cluster).await?.unfinished;
         standbys.retain(|job| Role::of(job) != Role::Primary);
+        // A standby may have reached a later point since, and its earlier ones are not recorded.
+        let on_keys = standbys.iter().filter(|job| span::overlap(&job.spans, spans));
+        let points = on_keys.flat_map(|job| checkpoints(&standbys, job));
+        if let Some(later) = points.map(|saved| Ts(saved.target_ts)).max().filter(|ts| *ts > now) {
+            now = later;
+            (history, jobs) = list().await?;
+        }
         // The keys that a switchover has left behind are in a valid state.
         for job in standbys.extract_if(.., |job| Role::of(job) == Role::Fenced) {
             history.ignore_claims(&job.spans);
@@ -128,6 +136,7 @@ impl<'a> Survey<'a> {
     pub async fn choose(&self, header: &mut Manifest, reads_points: bool) -> Result<()> {
         if reads_points {
             header.standby_points = self.standby_points(&header.spans)?;
+            debug_assert!(header.standby_points.iter().all(|point| Ts(point.ts) <= self.now));
         }
         let txn = header.spans.iter().find(|span| span.family() == Family::Txn);
         let of_all_keys = header.standby_points.iter().find(|point| point.span.as_ref() == txn);

@@ -4,7 +4,7 @@ use std::cell::Cell;
 
 use backup::directory::Directory;
 use backup::log::verifier::{Local, Verifier};
-use backup::stored::{Backup, verified_marker};
+use backup::stored::{Backup, newest_ts, verified_marker};
 use backup::{Error, Location, Progress, Report, Result, sections};
 use base::ClusterLevel;
 use futures::{StreamExt, TryStreamExt};
@@ -77,7 +77,7 @@ impl<'a> Stores<'a> {
             let (directory, span, file) = found?;
             let contents = Contents {
                 span: Some(span),
-                ts: backup.manifest.snapshot_ts,
+                ts: newest_ts(&backup.manifest).0,
                 changes_after_ts: None,
             };
             self.verify(&directory, &file, contents).await.map(|()| file.bytes)
