@@ -97,13 +97,7 @@ async fn measure_grown(args: &Args, size: Size, dimension: Dimension, base: &[(W
     let mut outcomes: Vec<Outcome> = Vec::new();
     for &(work, base) in base {
         let idle = outcomes.first().map(|idle| idle.grown);
-        let scale = |count| {
-            if work.grows_with(dimension, count) {
-                FACTOR as f64
-            } else {
-                1.0
-            }
-        };
+        let scale = |count| work.factor(dimension, count) as f64;
         let mut excessive = Vec::from_iter(
             Count::ALL
                 .into_iter()
@@ -139,7 +133,7 @@ fn report(dimension: Dimension, outcomes: &[Outcome]) -> Goal {
     let mut table = Table::new(&[&[title.as_str()][..], &Count::ALL.map(Count::title)].concat());
     for outcome in outcomes {
         let cell = |count| {
-            let mark = match (outcome.excessive.contains(&count), outcome.work.grows_with(dimension, count)) {
+            let mark = match (outcome.excessive.contains(&count), outcome.work.factor(dimension, count) > 1) {
                 (true, _) => " TOO HIGH",
                 (false, true) => " (more work)",
                 (false, false) => "",

@@ -12,7 +12,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use super::coordinator::Coordinator;
 use super::counts::{Count, Counts, Meter};
 use super::jobs;
-use super::setup::{BUSY_REGIONS, Dimension, HOT_KEY, Subject, idle_key, raw_key, row_key};
+use super::setup::{BUSY_REGIONS, Dimension, FACTOR, HOT_KEY, Subject, idle_key, raw_key, row_key};
 use crate::database::{KEYSPACE, TIMEOUT, options, poll};
 
 /// How often a request is repeated.
@@ -69,8 +69,20 @@ impl Work {
         self >= Work::FullBackup
     }
 
-    /// Returns true if the larger cluster has ten times as much of this work to do, as far as `count` is concerned.
-    pub fn grows_with(self, dimension: Dimension, count: Count) -> bool {
+    /// Returns how many times as much of this work the larger cluster has to do, as far as `count` is concerned.
+    pub fn factor(self, dimension: Dimension, count: Count) -> u64 {
+        let counts_feed_rounds = dimension == Dimension::Stores && matches!(count, Count::Messages | Count::Cpu);
+        match self {
+            // A feed's rounds run on each store that leads one of its regions.
+            Work::Watch | Work::Expiry if counts_feed_rounds => FACTOR,
+            // The restores have scattered all regions, so each of those stores asks every other one.
+            Work::Standby if counts_feed_rounds => FACTOR * FACTOR,
+            _ if self.grows_with(dimension, count) => FACTOR,
+            _ => 1,
+        }
+    }
+
+    fn grows_with(self, dimension: Dimension, count: Count) -> bool {
         match dimension {
             _ if count == Count::JobMemory || matches!(self, Work::ListBackups | Work::Standby) => false,
             // A job calls each region and each store, and a backup has a file for each region and a record of each tenant.
