@@ -71,7 +71,7 @@ impl Work {
 
     /// Returns how many times as much of this work the larger cluster has to do, as far as `count` is concerned.
     pub fn factor(self, dimension: Dimension, count: Count) -> u64 {
-        let counts_feed_rounds = dimension == Dimension::Stores && matches!(count, Count::Messages | Count::Cpu);
+        let counts_feed_rounds = dimension == Dimension::Stores && matches!(count, Count::Written | Count::Messages | Count::Cpu);
         match self {
             // A feed's rounds run on each store that leads one of its regions.
             Work::Watch | Work::Expiry if counts_feed_rounds => FACTOR,
