@@ -41,3 +41,9 @@ pub use level::{ClusterLevel, SharedLevel};
 pub use size::{ByteSize, Span};
 pub use time::{MonoTime, WallTime};
 pub use timings::Timings;
+
+/// The commit that the binary was built from, or `unknown` outside a checkout.
+pub const BUILD_COMMIT: &str = match option_env!("FERRITE_COMMIT") {
+    Some(commit) => commit,
+    None => "unknown",
+};
