@@ -20,7 +20,7 @@ const KINDS: usize = 6;
 
 #[derive(Clone, Copy, PartialEq)]
 pub enum Count {
-    /// Through system calls, so the page cache hides nothing.
+    /// From files, through system calls, so the page cache hides nothing.
     Read,
     /// To files and to gRPC connections.
     Written,

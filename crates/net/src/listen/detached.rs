@@ -6,6 +6,7 @@ use std::os::fd::{AsFd, BorrowedFd};
 
 use bytes::BytesMut;
 use rustix::io::Errno;
+use rustix::net::{RecvFlags, recv};
 use tokio::io::{AsyncRead, AsyncWrite, DuplexStream};
 use tokio::net::TcpStream;
 use tokio_rustls::rustls::ServerConnection;
@@ -55,8 +56,9 @@ impl Detached {
     /// connection is an error, and bytes may have been appended before an error.
     pub fn receive(&mut self, into: &mut BytesMut) -> io::Result<bool> {
         let mut buffer = [MaybeUninit::<u8>::uninit(); READ_BYTES];
-        let received: &[u8] = match rustix::io::read(&self.socket, &mut buffer) {
-            Ok((received, _)) => received,
+        // Unlike `read`, this does not add to the process's count of bytes read, which then covers only files.
+        let received: &[u8] = match recv(&self.socket, &mut buffer, RecvFlags::empty()) {
+            Ok(((received, _), _)) => received,
             Err(Errno::AGAIN | Errno::INTR) => return Ok(false),
             Err(error) => return Err(error.into()),
         };
