@@ -5,16 +5,13 @@ mod steps;
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
-use std::path::Path;
-use std::process::Stdio;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use serde_json::json;
 
-use self::run::Run;
-use self::steps::Step;
+use self::run::{Attempt, Run};
 use crate::scope::Scope;
-use crate::stage::Outcome;
+use crate::stage::{self, Outcome};
 use crate::{seed, workspace};
 
 /// Run everything that CI leaves out, with new seeds. Requires root, and takes hours.
@@ -75,9 +72,18 @@ pub fn run(args: &Args) -> Result<bool> {
     let in_use = || format!("another run uses {}; wait until it ends", dir.display());
     let run = if args.resume {
         lock.try_lock_shared().with_context(in_use)?;
-        Run::load(dir).context("there is no run to resume; start one without --resume")?
+        let run = Run::load(dir).context("there is no run to resume; start one without --resume")?;
+        for name in &args.only {
+            let has_it = steps::select(std::slice::from_ref(name), &[])?
+                .iter()
+                .any(|step| run.has(step));
+            ensure!(has_it, "the last run does not include {name}; start one without --resume");
+        }
+        run
     } else {
         lock.try_lock().with_context(in_use)?;
+        // A forgotten --resume must not cost a night's results.
+        fs::rename(&dir, workspace::empty_dir(dir.with_extension("old"))?)?;
         let run = Run::start(
             workspace::empty_dir(dir)?,
             args.seed.map_or_else(seed::draw, u64::from),
@@ -88,6 +94,7 @@ pub fn run(args: &Args) -> Result<bool> {
     };
     let finished = run.finish(&steps, execute);
     print!("{}", run.table());
+    stage::save_summary(&run.table());
     finished
 }
 
@@ -97,7 +104,7 @@ fn groups() -> BTreeSet<&'static str> {
 }
 
 /// Runs a step. Its log starts with the command that repeats it.
-fn execute(step: Step, seed: u64, log: &Path) -> Result<Outcome> {
+fn execute(Attempt { step, seed, log, lock }: Attempt) -> Result<Outcome> {
     if let Some(variable) = step.missing_variable() {
         return Ok(Outcome::Skipped(format!("{variable} is not set")));
     }
@@ -107,7 +114,7 @@ fn execute(step: Step, seed: u64, log: &Path) -> Result<Outcome> {
     if std::env::var_os(testkit::EXPECTED_SKIPS).is_none() {
         command.env(testkit::EXPECTED_SKIPS, "advisories");
     }
-    let status = command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log).status();
+    let status = command.stdin(lock.try_clone()?).stdout(log.try_clone()?).stderr(log).status();
     Ok(Outcome::of(status.context("start cargo")?))
 }
 
@@ -128,11 +135,17 @@ mod tests {
     #[test]
     fn a_failed_step_leaves_its_command_and_output() {
         let log = tempfile::NamedTempFile::new().unwrap();
-        let step = Step {
+        let step = steps::Step {
             name: "a",
             template: "cargo --flag-{seed}",
         };
-        assert_eq!(execute(step, 7, log.path()).unwrap(), Outcome::Failed);
+        let attempt = Attempt {
+            step,
+            seed: 7,
+            log: log.path(),
+            lock: &tempfile::tempfile().unwrap(),
+        };
+        assert_eq!(execute(attempt).unwrap(), Outcome::Failed);
         let text = fs::read_to_string(log.path()).unwrap();
         assert!(text.starts_with("$ cargo --flag-7\n") && text.contains("error"), "{text}");
     }

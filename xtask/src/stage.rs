@@ -138,12 +138,17 @@ impl Report {
         }
         summary.extend(self.notes.iter().flat_map(|note| [note.as_str(), "\n"]));
         eprint!("== {} summary\n{summary}", self.verb);
-        if let Some(path) = SUMMARY_FILE.get()
-            && let Err(error) = std::fs::write(path, summary)
-        {
-            eprintln!("warning: write {}: {error}", path.display());
-        }
+        save_summary(&summary);
         !self.has_failed()
+    }
+}
+
+/// Writes the file that `--summary` names, if any.
+pub fn save_summary(summary: &str) {
+    if let Some(path) = SUMMARY_FILE.get()
+        && let Err(error) = std::fs::write(path, summary)
+    {
+        eprintln!("warning: write {}: {error}", path.display());
     }
 }
 
