@@ -293,7 +293,7 @@ fn parse(mut args: Vec<OsString>) -> Result<Cli, clap::Error> {
 fn run(command: Command) -> anyhow::Result<ExitCode> {
     match command {
         Command::Server(mut args) => {
-            if let Some(warning) = default_config::select(&mut args) {
+            if let Some(warning) = default_config::select(&mut args)? {
                 eprintln!("{warning}");
             }
             server(

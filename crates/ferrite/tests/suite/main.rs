@@ -3,6 +3,7 @@
 //! The other tests on real processes are in `tests/cluster`, at the root of the workspace.
 
 mod compat;
+mod default_config;
 mod features;
 mod hostile;
 mod http_api;
