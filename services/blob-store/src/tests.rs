@@ -455,14 +455,7 @@ fn files_of_a_run_without_records_are_swept() {
 
 /// Polls until another thread makes `condition` true.
 pub(crate) fn wait_until(condition: impl Fn() -> bool) {
-    let start = base::MonoTime::now();
-    while !condition() {
-        std::thread::yield_now();
-        assert!(
-            base::MonoTime::now().since(start) < Duration::from_secs(30),
-            "waited for 30 s"
-        );
-    }
+    testkit::Wait::up_to(Duration::from_secs(30)).must_hold("the condition holds", condition);
 }
 
 #[test]
