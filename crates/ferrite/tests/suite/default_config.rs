@@ -14,9 +14,10 @@ fn print_config(dir: &Path, args: &[&str]) -> Result<String, String> {
     command.current_dir(dir).args(["server", "--print-config"]).args(args);
     command.env("FERRITE_DEFAULT_CONFIG", "ferrite.toml");
     let output = command.env_remove("FERRITE_ALLOW_INSECURE").output().unwrap();
-    match output.status.success() {
-        true => Ok(String::from_utf8(output.stdout).unwrap()),
-        false => Err(String::from_utf8(output.stderr).unwrap()),
+    if output.status.success() {
+        Ok(String::from_utf8(output.stdout).unwrap())
+    } else {
+        Err(String::from_utf8(output.stderr).unwrap())
     }
 }
 
