@@ -250,22 +250,6 @@ mod tests {
     }
 
     #[test]
-    fn a_campaign_ends_at_its_time_limit() {
-        let plan = Plan {
-            seeds: u64::MAX,
-            time_limit: Some(Duration::from_millis(1)),
-            workload: Workload::Members,
-            ..plan(None)
-        };
-        let summary = campaign(plan, |_| {});
-        let runs = summary.runs;
-        assert_eq!(
-            goals(&plan, &summary).0[0],
-            format!("goal seeds_clean: {runs} (wanted {runs}): met")
-        );
-    }
-
-    #[test]
     fn an_injected_bug_must_be_caught() {
         let bug = Some(Bug::Raft(raftstore::injected_bugs::Bug::AckBeforeFsync));
         let (lines, met) = goals(&plan(bug), &summary(true));

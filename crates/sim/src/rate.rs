@@ -81,8 +81,6 @@ impl fmt::Display for Rate {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::injected_bugs::Bug;
-    use crate::options::Workload;
 
     #[test]
     fn only_a_rate_well_below_the_target_fails() {
@@ -99,23 +97,5 @@ mod tests {
         assert_eq!(line(3), "  0.3%  3 of 1000 seeds  below the target of 1%");
         assert_eq!(line(2), "  0.2%  2 of 1000 seeds  FAILED");
         assert!(!Rate::default().passes());
-    }
-
-    #[test]
-    fn a_measurement_continues_after_a_catch_and_counts_each_seed_once() {
-        let measure = |workload| {
-            Rate::measure(Plan {
-                start: 0,
-                seeds: 4,
-                time_limit: None,
-                jobs: 2,
-                workload,
-                injected: Bug::named("no-write-conflict-check"),
-                twice: false,
-            })
-        };
-        let (exposed, hidden) = (measure(Workload::Counter), measure(Workload::Members));
-        assert!(exposed.seeds == 4 && exposed.catches > 1 && exposed.passes(), "{exposed:?}");
-        assert!(hidden.seeds == 4 && hidden.catches == 0 && !hidden.passes(), "{hidden:?}");
     }
 }

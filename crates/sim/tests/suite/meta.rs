@@ -1,11 +1,15 @@
 //! Tests of the simulator itself: runs are deterministic, and injected bugs are caught.
 //!
 //! A search for all injected bugs takes too long here. The nightly run does it, with `cargo xtask sim --inject --rates`.
+//! Tests that run a seed belong in this suite, because one unit test that does would compile the whole simulator again.
+
+use std::time::Duration;
 
 use clap::ValueEnum;
-use sim::campaign::{Plan, campaign};
+use sim::campaign::{Plan, campaign, goals};
 use sim::injected_bugs::Bug;
 use sim::options::Workload;
+use sim::rate::Rate;
 
 /// The number of seeds within which each injected bug must be caught. `cargo xtask sim --inject` also allows 500.
 const INJECTED_SEEDS: u64 = 500;
@@ -106,4 +110,33 @@ fn no_write_conflict_check_is_caught() {
 #[test]
 fn one_step_misses_writes_in_flight_is_caught() {
     must_catch("one-step-misses-writes-in-flight");
+}
+
+#[test]
+fn a_campaign_ends_at_its_time_limit() {
+    let plan = Plan {
+        time_limit: Some(Duration::from_millis(1)),
+        ..plan(Workload::Members, u64::MAX)
+    };
+    let summary = campaign(plan, |_| {});
+    let runs = summary.runs;
+    assert_eq!(
+        goals(&plan, &summary).0[0],
+        format!("goal seeds_clean: {runs} (wanted {runs}): met")
+    );
+}
+
+#[test]
+fn a_measurement_continues_after_a_catch_and_counts_each_seed_once() {
+    let measure = |workload| {
+        Rate::measure(Plan {
+            start: 0,
+            jobs: 2,
+            injected: Bug::named("no-write-conflict-check"),
+            ..plan(workload, 4)
+        })
+    };
+    let (exposed, hidden) = (measure(Workload::Counter), measure(Workload::Members));
+    assert!(exposed.seeds == 4 && exposed.catches > 1 && exposed.passes(), "{exposed:?}");
+    assert!(hidden.seeds == 4 && hidden.catches == 0 && !hidden.passes(), "{hidden:?}");
 }
