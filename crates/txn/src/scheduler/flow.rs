@@ -243,7 +243,7 @@ impl Scheduler {
             return self.on_locked(now, id, Box::new(locked), fx);
         }
         if let Some(locked) = self.reserved_lock(id, &changes, &memory) {
-            return self.on_locked(now, id, locked, fx);
+            return self.on_reserved(now, id, locked, fx);
         }
         let term_epoch = self.task(id).term_epoch;
         let writing = Box::new(Writing {

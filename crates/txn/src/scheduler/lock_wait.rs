@@ -36,6 +36,8 @@ pub struct LockWait {
     pub locked: Box<Locked>,
     /// When the current holder took the lock, if that happened during the wait.
     pub acquired_at: Option<MonoTime>,
+    /// False if the key has been free throughout, and the request only lets older waiters go first.
+    pub has_met_holder: bool,
     /// When the wait times out.
     pub until: MonoTime,
     /// The edges that were last sent to the deadlock detector.

@@ -230,7 +230,7 @@ impl Task {
         let (Command::PessimisticLock(request), Some(wait)) = (&*self.command, &self.lock_wait) else {
             return None;
         };
-        (!request.allow_conflict && !self.is_shared_lock()).then(|| Error::WriteConflict {
+        (wait.has_met_holder && !request.allow_conflict && !self.is_shared_lock()).then(|| Error::WriteConflict {
             start_ts: request.start_ts,
             conflict_start_ts: wait.locked.lock.start_ts,
             conflict_commit_ts: commit_ts.unwrap_or_default(),

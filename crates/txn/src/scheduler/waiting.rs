@@ -13,6 +13,8 @@
 //! - Any other waiter gets `WriteConflict`, as in TiKV. Its client must retry with a new `for_update_ts`, and the next waiter
 //!   pauses briefly to let it. So do new requests, which would otherwise take a hot key again and again while old ones starve.
 //!   After a commit, the conflict is sent as soon as the write begins, so that the key is not idle during the client's retry.
+//! - A request that has only paused for older ones runs again, because its `for_update_ts` is still valid. If it got a conflict too,
+//!   clients that start a new transaction after each one would keep each other from a free key forever.
 //! - A request for a shared lock always runs again, and all such requests do so once one has the lock.
 //!
 //! A waiter that has the turn but does not take the lock passes the turn on. A request does not wait for an expired lock, because
@@ -85,6 +87,7 @@ impl Scheduler {
         task.lock_wait = Some(LockWait {
             locked,
             acquired_at,
+            has_met_holder: true,
             until,
             reported_edges: before.map(|before| before.reported_edges).unwrap_or_default(),
             state: WaitState::Queued {
@@ -186,6 +189,14 @@ impl Scheduler {
         })
     }
 
+    /// Queues a request behind the older waiters of a free key. `locked` is the result of [`Self::reserved_lock`].
+    pub(super) fn on_reserved(&mut self, now: MonoTime, id: TaskId, locked: Box<Locked>, fx: &mut Effects) {
+        self.on_locked(now, id, locked, fx);
+        if let Some(wait) = self.tasks.get_mut(&id).and_then(|task| task.lock_wait.as_mut()) {
+            wait.has_met_holder = false;
+        }
+    }
+
     /// Passes the turn to the next waiter, because the previous one did not take the lock.
     pub(super) fn pass_turn(&mut self, now: MonoTime, key: &Key, after_conflict: bool, fx: &mut Effects) {
         let Some(next) = self.waits.first(key).filter(|_| after_conflict) else {
@@ -208,6 +219,7 @@ impl Scheduler {
             let own = lock.holders().any(|holder| holder == task.start_ts());
             let is_expired = task.is_expired_primary(key, lock);
             let wait = self.lock_wait(id);
+            wait.has_met_holder = true;
             let known = std::mem::replace(&mut wait.locked.lock, lock.clone());
             if known.start_ts != lock.start_ts {
                 wait.acquired_at = Some(now);

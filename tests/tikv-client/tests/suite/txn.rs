@@ -173,10 +173,13 @@ async fn pessimistic_locks(client: &TransactionClient) {
     let tasks = (0..4).map(|_| {
         let client = client.clone();
         tokio::spawn(async move {
+            let mut conflicts = 0;
             for _ in 0..2 {
                 while let Err(error) = increment(client.clone()).await {
                     // The client returns write conflicts to the caller. Any other error fails the test.
                     assert!(format!("{error:?}").contains("onflict"), "{error:?}");
+                    conflicts += 1;
+                    assert!(conflicts < 100, "only a released lock may cause a conflict: {error:?}");
                 }
             }
         })

@@ -222,6 +222,30 @@ fn a_new_request_gets_its_turn_if_the_older_waiters_never_retry() {
     granted(driver.response(newcomer));
 }
 
+/// TiKV's Rust client returns the conflict to its caller, which starts a new transaction.
+#[test]
+fn waiters_that_start_over_after_a_conflict_do_not_keep_each_other_from_a_free_key() {
+    let mut driver = driver();
+    driver.must(pessimistic(lock(10, &["a"])));
+    let [old, young] = [20, 30].map(|start_ts| driver.submit(pessimistic(lock(start_ts, &["a"]))));
+    driver.must(unlock(10, &["a"]));
+    assert!(matches!(driver.response(old), Some(Err(Error::WriteConflict { .. }))));
+    let first = driver.submit(pessimistic(lock(40, &["a"])));
+    driver.advance(10);
+    assert!(matches!(driver.response(young), Some(Err(Error::WriteConflict { .. }))));
+    let second = driver.submit(pessimistic(lock(50, &["a"])));
+    driver.advance(10);
+    granted(driver.response(first));
+
+    assert!(driver.is_pending(second));
+    driver.must(unlock(40, &["a"]));
+    let response = driver.response(second);
+    assert!(
+        matches!(response, Some(Err(Error::WriteConflict { .. }))),
+        "it has waited for a holder"
+    );
+}
+
 #[test]
 fn a_transaction_does_not_queue_behind_the_lock_that_it_has_released() {
     let mut driver = driver();
