@@ -43,14 +43,17 @@ pub fn select(args: &mut ServerArgs) -> Result<Option<String>> {
 
 /// Fails if a server that ignores the file would lose its encryption or roles, or start an empty database beside the file's.
 fn check_unused(args: &ServerArgs, path: &Path, advice: &str) -> Result<()> {
-    // A command that has no use for the file does not require a valid one.
-    let (Ok(file), name) = (Config::load(path, args.role), path.display()) else {
-        return Ok(());
+    let (file, name) = (Config::load(path, args.role), path.display());
+    let has_security = match &file {
+        Ok(file) => file.security != SecurityConfig::default(),
+        Err(_) => mentions_security(path),
     };
     ensure!(
-        file.security == SecurityConfig::default(),
+        !has_security,
         "the server would not use {name}, which has [security] options; {advice}"
     );
+    // A command that has no use for the file does not require a valid one.
+    let Ok(file) = file else { return Ok(()) };
     let is_new = args.data_dir.is_none() && !Config::default().server.data_dir.exists();
     ensure!(
         !(is_new && file.server.data_dir.exists()),
@@ -58,6 +61,16 @@ fn check_unused(args: &ServerArgs, path: &Path, advice: &str) -> Result<()> {
         file.server.data_dir.display()
     );
     Ok(())
+}
+
+/// Returns whether a section or a key starts with `security`, in a file that need not be valid.
+fn mentions_security(path: &Path) -> bool {
+    let text = std::fs::read(path).unwrap_or_default();
+    let is_security = |line: &str| {
+        line.trim_start_matches(['\u{feff}', ' ', '\t', '[', '"', '\''])
+            .starts_with("security")
+    };
+    String::from_utf8_lossy(&text).lines().any(is_security)
 }
 
 /// Returns whether `--allow-insecure` would remove an error. The server's start reports all other errors.

@@ -34,6 +34,19 @@ fn a_server_does_not_start_without_the_master_key_of_the_default_file() {
 }
 
 #[test]
+fn an_invalid_default_file_is_ignored_only_if_it_has_no_security_options() {
+    let dir = tempfile::tempdir().unwrap();
+    for mistake in ["[server]\ndata-dri = 'mine'\n", "[server\n"] {
+        let print_with = |more| {
+            fs::write(dir.path().join("ferrite.toml"), [mistake, more].concat()).unwrap();
+            print_config(dir.path(), IGNORING[1])
+        };
+        print_with("# [security]\n").unwrap();
+        assert!(print_with("[security.encryption]\n").unwrap_err().contains("[security]"));
+    }
+}
+
+#[test]
 fn a_server_does_not_start_an_empty_database_beside_that_of_the_default_file() {
     let dir = tempfile::tempdir().unwrap();
     fs::write(dir.path().join("ferrite.toml"), OPEN).unwrap();
