@@ -81,16 +81,21 @@ impl Report {
         self.stage(name, || run(command));
     }
 
-    /// Runs `foreground`, and meanwhile runs `commands` as stages, one at a time, with the CPU time that it leaves idle. Their
-    /// output is printed afterwards.
+    /// Like [`Report::beside`], but `commands` get only the CPU time that `foreground` leaves idle.
     pub fn with_background(&mut self, commands: Vec<(&str, Command)>, foreground: impl FnOnce(&mut Report)) {
+        let commands = commands.iter().map(|(name, command)| (*name, idle(command)));
+        self.beside(commands.collect(), foreground);
+    }
+
+    /// Runs `foreground`, and meanwhile runs `commands` as stages, one at a time. Their output is printed afterwards.
+    pub fn beside(&mut self, commands: Vec<(&str, Command)>, foreground: impl FnOnce(&mut Report)) {
         let finished: Vec<_> = std::thread::scope(|scope| {
             let background = scope.spawn(|| {
-                let timed = |(name, command): &(&str, Command)| {
+                let timed = |(name, mut command): (&str, Command)| {
                     let begin = now();
-                    (name.to_string(), line_of(command), idle(command).output(), begin.elapsed())
+                    (name.to_owned(), line_of(&command), command.output(), begin.elapsed())
                 };
-                commands.iter().map(timed).collect()
+                commands.into_iter().map(timed).collect()
             });
             foreground(self);
             background.join().expect("starting a command does not panic")
@@ -103,7 +108,7 @@ impl Report {
                     Outcome::of(output.status)
                 }
                 Err(error) => {
-                    eprintln!("error: start nice: {error}");
+                    eprintln!("error: start the command: {error}");
                     Outcome::Failed
                 }
             };

@@ -16,7 +16,9 @@ const PLAYWRIGHT: &str = "playwright-core@1.61.1";
 pub fn build_and_run(report: &mut Report) -> Result<()> {
     install()?;
     stage::must(&mut workspace::build(Profile::Dev, &["ferrite-server"]))?;
-    run(report);
+    if let Some((name, mut command)) = stage(report) {
+        report.command(name, &mut command);
+    }
     Ok(())
 }
 
@@ -36,16 +38,15 @@ pub fn install() -> Result<PathBuf> {
     Ok(tools::npm("playwright", &[PLAYWRIGHT])?.join("node_modules"))
 }
 
-/// Tests the server that was built last.
-pub fn run(report: &mut Report) {
-    report.stage("dashboard in Chromium", || {
-        let modules = match install() {
-            Ok(modules) => modules,
-            Err(error) => return Outcome::missing(error),
-        };
-        let mut node = Command::new("node");
-        node.args(["--test", "--test-reporter=spec", "tests/dashboard/dashboard.test.mjs"]);
-        node.env("FERRITE", workspace::binary(Profile::Dev, "ferrite"));
-        stage::run(node.env("NODE_PATH", modules).current_dir(workspace::root()))
-    });
+/// Returns the stage that tests the server that was built last. If the browser cannot be installed, reports that instead.
+pub fn stage(report: &mut Report) -> Option<(&'static str, Command)> {
+    let name = "dashboard in Chromium";
+    let modules = install()
+        .map_err(|error| report.stage(name, || Outcome::missing(error)))
+        .ok()?;
+    let mut node = Command::new("node");
+    node.args(["--test", "--test-reporter=spec", "tests/dashboard/dashboard.test.mjs"]);
+    node.env("FERRITE", workspace::binary(Profile::Dev, "ferrite"));
+    node.env("NODE_PATH", modules).current_dir(workspace::root());
+    Some((name, node))
 }

@@ -208,37 +208,53 @@ fn beyond_cargo_test(report: &mut Report, scope: &Scope, parts: &[Part]) -> Resu
     // In reverse, so that the simulations, for which nothing waits, come last.
     let background = parts.iter().rev().flat_map(|part| background_of(*part, scope)).collect();
     report.with_background(background, |report| {
-        for part in parts {
-            match part {
-                Part::Simulations => {}
-                Part::Rust => rust_tests(report, &selection, &scope.skips()),
-                Part::Bindings => bindings::short_test(report, scope),
-                Part::ClientGo => clients::go(report),
-                Part::RedisLibraries => clients::redis_short(report),
-                Part::Openapi => clients::openapi_short(report),
-                Part::Dashboard => dashboard::run(report),
-                Part::Growth => {
-                    report.command("costs that grow with size", &mut growth());
-                }
-                Part::Cli if available.builds_services() => report.stage("command-line reference", codegen::check_cli),
-                Part::Cli => report
-                    .notes
-                    .push("skipped the command-line reference, because a program was not built".into()),
-                Part::Manual => docs::run(report, scope),
-                Part::External => {
-                    let mut external = workspace::cargo(&["test", "--locked", "--quiet", "--no-fail-fast", "--test=suite"]);
-                    external.args(["--", "--ignored", "external::"]).args(scope.skips());
-                    output::stage(report, "database tests that require root or other programs", &mut external);
-                }
-                Part::Doctests => {
-                    let mut doctests = workspace::cargo(&["test", "--locked", "--doc", "--quiet"]);
-                    report.command("doctests", doctests.args(&selection));
-                }
-                Part::Dpdk => dpdk::test(report, &available.workspace(), "af_packet"),
-            }
+        // These already fill the machine, and some depend on election timeouts.
+        if parts.contains(&Part::Rust) {
+            rust_tests(report, &selection, &scope.skips());
         }
+        let waiting = parts.iter().filter_map(|part| waiting_stage_of(*part, report)).collect();
+        report.beside(waiting, |report| {
+            for part in parts {
+                run_in_turn(*part, report, scope, &available, &selection);
+            }
+        });
     });
     Ok(())
+}
+
+/// Runs `part`, unless it runs beside the others or before them. `selection` has the packages that `cargo test` omits.
+fn run_in_turn(part: Part, report: &mut Report, scope: &Scope, available: &Available, selection: &[String]) {
+    match part {
+        Part::Simulations | Part::Rust | Part::Dashboard | Part::Growth => {}
+        Part::Bindings => bindings::short_test(report, scope),
+        Part::ClientGo => clients::go(report),
+        Part::RedisLibraries => clients::redis_short(report),
+        Part::Openapi => clients::openapi_short(report),
+        Part::Cli if available.builds_services() => report.stage("command-line reference", codegen::check_cli),
+        Part::Cli => report
+            .notes
+            .push("skipped the command-line reference, because a program was not built".into()),
+        Part::Manual => docs::run(report, scope),
+        Part::External => {
+            let mut external = workspace::cargo(&["test", "--locked", "--quiet", "--no-fail-fast", "--test=suite"]);
+            external.args(["--", "--ignored", "external::"]).args(scope.skips());
+            output::stage(report, "database tests that require root or other programs", &mut external);
+        }
+        Part::Doctests => {
+            let mut doctests = workspace::cargo(&["test", "--locked", "--doc", "--quiet"]);
+            report.command("doctests", doctests.args(selection));
+        }
+        Part::Dpdk => dpdk::test(report, &available.workspace(), "af_packet"),
+    }
+}
+
+/// Returns the stage of a part that mostly waits for timers. It runs beside the others, at their priority.
+fn waiting_stage_of(part: Part, report: &mut Report) -> Option<(&'static str, Command)> {
+    match part {
+        Part::Dashboard => dashboard::stage(report),
+        Part::Growth => Some(("costs that grow with size", growth())),
+        _ => None,
+    }
 }
 
 /// Returns the commands of `part` that only compute. They run beside the other tests, which mostly wait for timers and processes.
