@@ -70,10 +70,9 @@ pub fn python(name: &str, requirements: &str) -> Result<PathBuf> {
         let file = dir.join("requirements.txt");
         fs::write(&file, requirements)?;
         let mut pip = Command::new(dir.join("bin/pip"));
-        stage::must(
-            pip.args(["install", "--quiet", "--disable-pip-version-check", "-r"])
-                .arg(file),
-        )
+        // Python later compiles the few modules that are imported.
+        pip.args(["install", "--quiet", "--disable-pip-version-check", "--no-compile"]);
+        stage::must(pip.arg("-r").arg(file))
     })?;
     Ok(dir.join("bin"))
 }
