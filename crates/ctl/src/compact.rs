@@ -2,7 +2,7 @@
 
 use std::io::Write;
 
-use anyhow::{Context, ensure};
+use anyhow::ensure;
 use base::MonoTime;
 use bytes::Bytes;
 use client::RawClient;
@@ -11,6 +11,7 @@ use proto::debugpb::debug_client::DebugClient;
 use proto::debugpb::{CompactRequest, Db};
 use proto::metapb::Store;
 
+use super::direct;
 use super::output::Output;
 use super::progress::Progress;
 
@@ -70,10 +71,7 @@ fn step_bounds(boundaries: Vec<Bytes>) -> Vec<Bytes> {
 }
 
 async fn compact(client: &RawClient, store: &Store, bounds: &[Bytes]) -> anyhow::Result<()> {
-    let dialer = client.pd().dialer();
-    let endpoint = dialer.endpoint(&store.address)?.connect_timeout(super::CONNECT_TIMEOUT);
-    let channel = dialer.connect(endpoint).await;
-    let mut debug = DebugClient::new(channel.with_context(|| format!("connect to {}", store.address))?);
+    let mut debug = DebugClient::new(direct::channel(client.pd().dialer(), &store.address)?);
     let mut progress = Progress::start(format!("store {}", store.id), bounds.len() - 1);
     for step in bounds.windows(2) {
         let request = CompactRequest {
@@ -83,7 +81,7 @@ async fn compact(client: &RawClient, store: &Store, bounds: &[Bytes]) -> anyhow:
             ..CompactRequest::default()
         };
         let response = debug.compact(request).await;
-        response.map_err(|status| anyhow::anyhow!("{} ({:?})", status.message(), status.code()))?;
+        response.map_err(|status| direct::failure(&store.address, &status))?;
         progress.advance();
     }
     Ok(())

@@ -12,6 +12,7 @@ mod certificates;
 mod compact;
 mod compare;
 mod data;
+mod direct;
 mod encryption;
 mod entry;
 mod feed;

@@ -14,10 +14,10 @@ use proto::pdpb;
 use proto::tikvpb::tikv_client::TikvClient;
 use serde_json::{Value, json};
 use storage::txn::keys::encode_boundary;
-use tls::Dialer;
 use tonic::Status;
 use tonic::transport::Channel;
 
+use super::direct;
 use super::listing::ListAction;
 use super::output::{Field, Output};
 use super::point_in_time::{self, PointInTime};
@@ -118,7 +118,9 @@ async fn ask_leader<A>(
     let deadline = MonoTime::now() + RETRY_TIMEOUT;
     loop {
         let region = routes.region(boundary).await?;
-        let (refused, answer) = ask(leader(client, routes, &region).await?, context(client, &region).into()).await?;
+        let address = leader_address(routes, &region).await?;
+        let response = ask(dial(client, &address)?, context(client, &region).into()).await;
+        let (refused, answer) = response.map_err(|status| direct::failure(&address, &status))?;
         match refused {
             None => return Ok((region.region.unwrap_or_default(), answer)),
             Some(reason) if MonoTime::now() >= deadline => bail!("the region is unavailable, try again: {reason}"),
@@ -153,12 +155,12 @@ async fn waits(client: &TxnClient, out: &mut Output<impl Write>, prefix: &Bytes)
 }
 
 async fn waits_of(client: &TxnClient, address: &str) -> anyhow::Result<kvrpcpb::GetLockWaitInfoResponse> {
-    let mut store = dial(address, client.pd().dialer()).await?;
+    let mut store = dial(client, address)?;
     let asked = store.get_lock_wait_info(kvrpcpb::GetLockWaitInfoRequest::default());
     let answer = tokio::time::timeout(RETRY_TIMEOUT, asked)
         .await
-        .context("the request timed out")??;
-    let mut answer = answer.into_inner();
+        .context("the request timed out")?;
+    let mut answer = answer.map_err(|status| direct::failure(address, &status))?.into_inner();
     check(std::mem::take(&mut answer.error))?;
     Ok(answer)
 }
@@ -186,20 +188,15 @@ fn context(client: &TxnClient, region: &pdpb::Region) -> kvrpcpb::Context {
     }
 }
 
-async fn leader(client: &TxnClient, routes: &ReadAhead, region: &pdpb::Region) -> anyhow::Result<TikvClient<Channel>> {
+async fn leader_address(routes: &ReadAhead, region: &pdpb::Region) -> anyhow::Result<String> {
     let id = region.region.as_ref().map_or(0, |region| region.id);
     let store = region.leader.map_or(0, |leader| leader.store_id);
     let found = routes.address(StoreId(store)).await;
-    let address = found.with_context(|| format!("find the leader of region {id}"))?;
-    dial(&address, client.pd().dialer()).await
+    found.with_context(|| format!("find the leader of region {id}"))
 }
 
-async fn dial(address: &str, dialer: &Dialer) -> anyhow::Result<TikvClient<Channel>> {
-    let endpoint = dialer.endpoint(address)?.connect_timeout(super::CONNECT_TIMEOUT);
-    let channel = dialer
-        .connect(endpoint)
-        .await
-        .with_context(|| format!("connect to store {address}"))?;
+fn dial(client: &TxnClient, address: &str) -> anyhow::Result<TikvClient<Channel>> {
+    let channel = direct::channel(client.pd().dialer(), address)?;
     Ok(TikvClient::new(channel).max_decoding_message_size(usize::MAX))
 }
 

@@ -11,6 +11,7 @@ mod power;
 mod reload;
 mod repair;
 mod running;
+mod silent_store;
 mod startup_errors;
 mod supervisors;
 mod support_bundle;
