@@ -43,7 +43,11 @@ func TestBankOutlivesFaults(t *testing.T) {
 		tellers.Go(func() { bank.serve(open, own) })
 	}
 
-	for i, store := range c.stores {
+	victims := c.stores
+	if testing.Short() {
+		victims = victims[:1]
+	}
+	for i, store := range victims {
 		c.ctl("region", "--txn", "--split-at", string(bank.accounts[5+5*i]))
 		bank.goesOn("a split")
 		for _, n := range []*node{store, c.pds[i]} {

@@ -7,6 +7,7 @@ use std::process::{Command, Stdio};
 use anyhow::{Context, Result};
 
 use super::output;
+use crate::scope::Scope;
 use crate::stage::{self, Outcome, Report};
 use crate::workspace::{self, Profile};
 use crate::{needs, system, tools};
@@ -38,7 +39,7 @@ pub fn ecosystem(report: &mut Report, languages: &[String]) -> Result<()> {
     build_server()?;
     let is_selected = |name: &str| languages.is_empty() || languages.iter().any(|language| language == name);
     if is_selected("go") {
-        go(report);
+        go(report, &Scope::default());
     }
     if is_selected("java") {
         report.stage("TiKV's Java client", || maven("java", &[]));
@@ -127,12 +128,13 @@ pub fn compile_go() -> Option<Command> {
 }
 
 /// Runs TiKV's Go client against the server that was built last, and the tests of the load generator that uses this client.
-pub fn go(report: &mut Report) {
+pub fn go(report: &mut Report, scope: &Scope) {
     let name = "TiKV's Go client";
     match install_go() {
         Ok(go) => {
             let test = ["test", NO_VET, "-count=1", "-timeout=20m", "-v", "./..."];
-            output::stage(report, name, in_suite("ecosystem/go", &go).args(test));
+            let short = scope.is_ci.then_some("-short");
+            output::stage(report, name, in_suite("ecosystem/go", &go).args(test).args(short));
             let mut generator = Command::new(&go);
             generator.args(test).current_dir(workspace::root().join("benches/client-go"));
             output::stage(report, "the Go load generator", &mut generator);

@@ -227,7 +227,7 @@ fn run_in_turn(part: Part, report: &mut Report, scope: &Scope, available: &Avail
     match part {
         Part::Simulations | Part::Rust | Part::Dashboard | Part::Growth => {}
         Part::Bindings => bindings::short_test(report, scope),
-        Part::ClientGo => clients::go(report),
+        Part::ClientGo => clients::go(report, scope),
         Part::RedisLibraries => clients::redis_short(report),
         Part::Openapi => clients::openapi_short(report),
         Part::Cli if available.builds_services() => report.stage("command-line reference", codegen::check_cli),
