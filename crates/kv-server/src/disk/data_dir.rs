@@ -1,7 +1,7 @@
 //! Creates and exclusively locks a process's data directory, and checks its free space.
 
 use std::fs::{File, OpenOptions, TryLockError};
-use std::io::{Read, Seek, Write};
+use std::io::{ErrorKind, Read, Seek, Write};
 use std::path::{Path, PathBuf};
 
 use base::{ByteSize, FileLock};
@@ -17,12 +17,25 @@ pub enum Error {
         path: PathBuf,
         source: std::io::Error,
     },
+    #[error("user {user} may not write to data directory {}; change its owner, or choose another with --data-dir", .dir.display())]
+    Denied { dir: PathBuf, user: u32 },
     #[error("disk of {} is full: {free} free, a new data directory requires {required}, a quarter of server.disk-reserve; free up space", .dir.display())]
     DiskFull {
         dir: PathBuf,
         free: base::ByteSize,
         required: base::ByteSize,
     },
+}
+
+impl Error {
+    fn of_io(act: &'static str, dir: &Path, source: std::io::Error) -> Error {
+        let path = dir.to_owned();
+        if source.kind() != ErrorKind::PermissionDenied {
+            return Error::Dir { act, path, source };
+        }
+        let user = rustix::process::geteuid().as_raw();
+        Error::Denied { dir: path, user }
+    }
 }
 
 fn holder(pid: &Option<u32>) -> String {
@@ -44,13 +57,7 @@ impl DataDir {
     /// disk has less than a quarter of `reserve` free. An existing directory opens even on a full disk, so that its data can be
     /// read.
     pub fn open(path: &Path, reserve: ByteSize) -> Result<DataDir, Error> {
-        let fail = |act| {
-            move |source| Error::Dir {
-                act,
-                path: path.to_owned(),
-                source,
-            }
-        };
+        let fail = |act| move |source| Error::of_io(act, path, source);
         crate::disk::private_dir::create(path).map_err(fail("create directory"))?;
         let lock_path = path.join(LOCK_FILE);
         let mut lock = OpenOptions::new()
@@ -124,6 +131,13 @@ mod tests {
         );
         drop(held);
         DataDir::open(&path, ByteSize(0)).expect("a released directory");
+    }
+
+    #[test]
+    fn only_a_denial_advises_another_owner() {
+        let message = |kind: ErrorKind| Error::of_io("lock", Path::new("data"), kind.into()).to_string();
+        assert!(message(ErrorKind::PermissionDenied).contains("may not write to data directory data; change its owner"));
+        assert_eq!(message(ErrorKind::NotFound), "lock data");
     }
 
     #[test]
