@@ -180,8 +180,8 @@ pub struct Outcome {
     pub digests: Vec<digest::Job>,
     /// The new regions of a split. Their peers must be created before the parent's peer learns of the split.
     pub created: Vec<NewSplitPeer>,
-    /// The source of a committed merge. Its peer and log must be destroyed, but its data now belongs to the target.
-    pub merged: Option<RegionId>,
+    /// The sources of committed merges. Their peers and logs must be destroyed, but their data now belongs to the target.
+    pub merged: Vec<RegionId>,
     /// A region that may be waiting for this one. Its applier must [resume](ApplyTask::Resume).
     pub wakes: Option<RegionId>,
     /// The merge source for which this applier waits. The source's peer must be notified.

@@ -363,7 +363,7 @@ impl UnsafeRecovery {
                 self.register(peer.peer_id(), applier);
             }
         }
-        if let Some(merged) = outcome.merged {
+        for &merged in &outcome.merged {
             self.appliers.remove(&merged);
             self.store.end_merged(merged)?;
         }

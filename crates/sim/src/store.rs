@@ -580,7 +580,7 @@ impl Store {
 
     /// Passes the effects of an applied merge step to the other regions on this store.
     fn propagate_merge(&mut self, now: MonoTime, region: RegionId, outcome: &Outcome, out: &mut Out) {
-        if let Some(merged) = outcome.merged {
+        for &merged in &outcome.merged {
             self.end_merged(merged);
         }
         if let Some(wakes) = outcome.wakes {

@@ -194,7 +194,7 @@ impl Applier {
         written.expect("a claimed source stays registered until the merge commits")?;
         self.sync()?;
         self.siblings.clear();
-        outcome.merged = Some(id);
+        outcome.merged.push(id);
         outcome.leaves.extend(self.registry.aborted_sources_of(id));
         Ok(MergeStep::Committed(id))
     }

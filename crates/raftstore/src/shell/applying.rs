@@ -211,7 +211,7 @@ fn answer(shared: &Shared, replies: Replies) {
 fn report(shared: &Shared, region: RegionId, outcome: Outcome) -> Result<()> {
     // Create the new peers before the parent learns of the split and asks them to campaign.
     shared.create_split_peer(outcome.created)?;
-    if let Some(merged) = outcome.merged {
+    for merged in outcome.merged {
         // The control thread runs for as long as there are senders.
         drop(shared.control.send(control::Control::Merged { region: merged }));
     }

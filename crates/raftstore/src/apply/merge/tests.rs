@@ -170,11 +170,39 @@ fn prepared_source_is_merged_into_target() {
     assert_eq!((merging.target.id, merging.at), (TARGET.0, PREPARED));
 
     let outcome = store.commit();
-    assert_eq!((outcome.merged, outcome.waits), (Some(SOURCE), None));
+    assert_eq!((outcome.merged, outcome.waits), (vec![SOURCE], None));
     let whole = store.target.region().clone();
     assert_eq!((&whole.start_key[..], &whole.end_key[..]), (&b""[..], &b""[..]));
     assert_eq!(whole.region_epoch, Some(epoch(3)), "above both");
     assert!(written(&apply(&mut store.target, put(3, "x"))).is_ok() && store.holds("x"));
+}
+
+/// A replica that catches up applies many entries in one task.
+#[test]
+fn one_task_reports_the_sources_of_all_its_merges() {
+    let mut store = Store::new();
+    assert!(done(&store.prepare()).is_ok());
+    // A second source, whose prepare records the target as it is after the first merge.
+    let (id, mut whole) = (RegionId(3), region(TARGET, "b", ""));
+    whole.region_epoch = Some(epoch(3));
+    store.target.region.start_key = "b".into();
+    let left = merge::prepare(&region(id, "", "b"), epoch(1), &whole).expect("neighbours");
+    store.registry.hold(id, PeerId(peer(id).id), Some(left.clone()));
+    let (target, at) = (whole, PREPARED);
+    store.registry.set_merging(id, Some(Merging { target, at }));
+
+    let source = MergeSource {
+        region: Some(left),
+        index: at.index,
+        term: at.term,
+    };
+    let first = next(&store.target, commit(PREPARED));
+    let second = Committed {
+        index: first.index + 1,
+        ..next(&store.target, merge::encode_commit(epoch(3), source))
+    };
+    let outcome = run(&mut store.target, ApplyTask::Entries(vec![first, second]));
+    assert_eq!(outcome.merged, [SOURCE, id]);
 }
 
 /// The process crashes before or after the merge batch reaches the disk.
@@ -238,7 +266,7 @@ fn target_waits_for_source_to_apply_prepare() {
     let resumed = run(&mut store.target, ApplyTask::Resume).resumed;
     let merged: Vec<_> = resumed
         .into_iter()
-        .filter_map(|task| run(&mut store.target, task).merged)
+        .flat_map(|task| run(&mut store.target, task).merged)
         .collect();
     assert_eq!(merged, [SOURCE]);
     assert_eq!(store.target.applied().index, first + 3);
@@ -255,7 +283,7 @@ fn target_without_source_installs_snapshot() {
         index: PREPARED.index + 1,
         ..PREPARED
     };
-    assert_eq!(apply(&mut other.target, commit(at)).merged, Some(SOURCE));
+    assert_eq!(apply(&mut other.target, commit(at)).merged, [SOURCE]);
     let job = run(&mut other.target, ApplyTask::Generate).generate.expect("a job");
     other.snapshots.generate(&job).expect("memory writes");
     let file = other.snapshots.made(job.key).expect("it was made");
@@ -332,7 +360,7 @@ fn commit_is_rejected_after_target_epoch_changes() {
     assert_eq!((done(&aborted), aborted.leaves), (Ok(()), vec![SOURCE]));
     let late = store.commit();
     assert!(matches!(done(&late), Err(AdminError::Region(KvError::EpochNotMatch { .. }))));
-    assert_eq!((late.merged, late.waits), (None, None));
+    assert_eq!((late.merged, late.waits), (vec![], None));
     assert_eq!(state(&store.engine, SOURCE).state(), region_state::State::Merging);
 }
 
