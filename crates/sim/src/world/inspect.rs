@@ -5,6 +5,9 @@ use std::collections::BTreeSet;
 use base::{PeerId, RegionId, StoreId};
 use bytes::Bytes;
 use engine::{Cf, keys};
+use proto::ferrite_raft::{Change, change};
+use raftstore::command::{self, RANGE_CONTEXT};
+use raftstore::log::RaftLog;
 use raftstore::peer::Peer;
 
 use super::{Failure, World};
@@ -94,9 +97,7 @@ impl World {
 
     fn check_region(&self, region: RegionId) -> Result<(), Failure> {
         let mut replicas = self.replicas(region);
-        // A crash can keep the effect of a range deletion or an ingestion, and lose the applied index that covers it.
-        let applies_atomically = !self.options.ingests && self.table_clients.is_empty();
-        replicas.retain(|replica| applies_atomically || replica.applied == replica.last_index);
+        replicas.retain(|replica| !self.may_have_applied_part(region, replica));
         for (at, one) in replicas.iter().enumerate() {
             for other in replicas[..at].iter().filter(|other| other.applied == one.applied) {
                 if let Some(what) = difference(one, other) {
@@ -105,6 +106,19 @@ impl World {
             }
         }
         Ok(())
+    }
+
+    /// Returns true if the replica's next entry deletes a range or ingests files. A crash can keep some of its effects, and lose the
+    /// applied index that covers them.
+    fn may_have_applied_part(&self, region: RegionId, replica: &Replica) -> bool {
+        let (store, next) = (self.running(replica.store).expect("it has a replica"), replica.applied + 1);
+        let entries = store.data().log.entries(region, next, next + 1, u64::MAX);
+        let Some(entry) = entries.expect("reads do not fail").pop() else {
+            return false;
+        };
+        // Unlike the others, the entries of GC mix range deletions with other changes.
+        let is_range = |change: &Change| change.kind() == change::Kind::DeleteRange;
+        entry.context == RANGE_CONTEXT || command::decode(&entry.data).is_ok_and(|command| command.changes.iter().any(is_range))
     }
 
     /// Returns a running store, for scenarios that inspect it.
