@@ -5,7 +5,7 @@
 #
 # To use it: find_package(ferrite-client REQUIRED); target_link_libraries(app ferrite::client)
 cmake_minimum_required(VERSION 3.20)
-project(ferrite-client VERSION 0.6.0 LANGUAGES CXX)
+project(ferrite-client VERSION 0.7.0 LANGUAGES CXX)
 include(GNUInstallDirs)
 include(CMakePackageConfigHelpers)
 

@@ -7,7 +7,7 @@ use super::{Cli, parse};
 use crate::Command;
 use crate::text::Form;
 
-/// Every command of release 0.3.0. Do not update these lines to new spellings.
+/// Every command of release 0.3.0. Delete a line together with the spelling that it tests.
 const RELEASED: &str = "\
 get k
 put k v --ttl 1h
