@@ -114,12 +114,8 @@ pub fn released_version() -> String {
     })
 }
 
-/// Returns the level of a cluster that `release` has created.
+/// Returns the level that `release` has introduced, which is its minor version.
 pub fn level_of(release: &str) -> u32 {
-    match release {
-        "0.1.0" | "0.2.0" | "0.3.0" => 3,
-        "0.4.0" => 4,
-        "0.5.0" => 5,
-        _ => panic!("{release} is not a release"),
-    }
+    let minor = release.split('.').nth(1).and_then(|minor| minor.parse().ok());
+    minor.unwrap_or_else(|| panic!("{release} is not a release"))
 }

@@ -1,11 +1,15 @@
 //! The data, backups and configuration files of every release still work. `tests/cluster` has the rolling upgrades.
 //!
-//! The ignored tests write the fixtures, with the `ferrite` binary of a release in `FERRITE_RELEASED`.
+//! The ignored tests `write_fixtures` run the `ferrite` binary of a release, which `FERRITE_RELEASED` names. `cargo xtask cluster
+//! fixtures` runs them all.
 
 mod backup;
+mod cluster;
+mod configuration;
 mod data;
 mod deployment;
 mod formats;
+mod large;
 mod level;
 
 use std::collections::BTreeMap;
@@ -18,7 +22,12 @@ use client::{Api, ClientOptions, RawClient, TxnClient};
 use test_cluster::compat::*;
 use test_cluster::{Cluster, Host, Part, TIMEOUT, ferrite};
 
-const RELEASES: [&str; 5] = ["0.1.0", "0.2.0", "0.3.0", "0.4.0", "0.5.0"];
+const RELEASES: [&str; 6] = ["0.1.0", "0.2.0", "0.3.0", "0.4.0", "0.5.0", "0.6.0"];
+
+/// The level of any release's cluster once this build has started it.
+fn oldest_level() -> u32 {
+    ClusterLevel::OLDEST.into()
+}
 
 fn newest_level() -> u32 {
     ClusterLevel::NEWEST.into()
@@ -34,23 +43,9 @@ async fn connect(cluster: &Cluster, api: Api) -> (RawClient, TxnClient) {
     (raw, TxnClient::connect(&cluster.endpoints(), options).await.unwrap())
 }
 
-/// Each fixture is a release's `--print-config`, which sets every key.
+/// The upgrade tests compare this build's protobuf forms with those of the previous release.
 #[test]
-fn every_released_configuration_key_keeps_its_value() {
-    for release in RELEASES {
-        check_configuration(fixture(&format!("{release}/all-keys.toml")));
-    }
-}
-
-fn check_configuration(path: PathBuf) {
-    let config = server::config::Config::load(&path, None).unwrap();
-    assert_eq!(config.validate(), [""; 0]);
-    let released: toml::Table = std::fs::read_to_string(path).unwrap().parse().unwrap();
-    let loaded: toml::Table = config.to_toml().parse().unwrap();
-    assert!(released.len() >= 8);
-    for (section, keys) in &released {
-        for (key, value) in keys.as_table().unwrap() {
-            assert_eq!(&loaded[section][key], value, "{section}.{key}");
-        }
-    }
+#[ignore = "rewrites the fixtures, and must run on the commit of the release"]
+fn write_fixtures() {
+    std::fs::write(fixture(&released_version()).join("descriptors.bin"), proto::DESCRIPTORS).unwrap();
 }

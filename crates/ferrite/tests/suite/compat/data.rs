@@ -128,7 +128,7 @@ async fn check_fixture(release: &str, version: &str) {
         let regions = if version == "v2" { 3 } else { 2 };
         let has_all_regions = || cluster.nodes[0].regions() == regions;
         cluster.wait_until("the store has all regions", has_all_regions).unwrap();
-        assert_eq!(level(&cluster), level_of(release));
+        assert_eq!(level(&cluster), oldest_level());
         cluster.nodes[0].kill();
     }
 }

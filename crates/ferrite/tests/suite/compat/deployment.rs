@@ -1,4 +1,5 @@
 //! A secure deployment of a release still works: its bundle, its profiles, its backup schedule, and the grants in its backup.
+//! From release 0.6.0 on, it has also revoked the certificate of `leaked.profile`.
 //!
 //! The fixture is an operator's directory, with the node's data in `data` and a backup in `backup`. Its keys protect nothing else.
 
@@ -57,8 +58,11 @@ fn write_fixtures() {
     let dir = temp.path();
     run(binary, dir, &format!("bundle create node {DAYS}"));
     let mut cluster = start(binary, dir, "data");
+    let create = format!("tenant create shop {DAYS}");
+    ctl_as("admin", binary, dir, &cluster, &create);
+    fs::copy(dir.join("shop.profile"), dir.join("leaked.profile")).unwrap();
     for line in [
-        &format!("tenant create shop {DAYS}"),
+        &format!("tenant replace shop {DAYS}"),
         "grant auditor read --keyspace shop",
         "put --txn greeting hello --keyspace shop",
         "backup schedule create nightly --to offsite --every 24h --continuous --keep 14d",
@@ -71,17 +75,17 @@ fn write_fixtures() {
     tar("-czSf", &released_version(), FIXTURE, dir);
 }
 
-fn unpacked() -> impl Iterator<Item = tempfile::TempDir> {
+fn unpacked() -> impl Iterator<Item = (&'static str, tempfile::TempDir)> {
     RELEASES.into_iter().filter(|release| level_of(release) >= 5).map(|release| {
         let dir = tempfile::tempdir().unwrap();
         tar("-xzf", release, FIXTURE, dir.path());
-        dir
+        (release, dir)
     })
 }
 
 #[test]
 fn a_released_bundle_is_installed_and_renewed() {
-    for dir in unpacked() {
+    for (_, dir) in unpacked() {
         let read = |path: &str| fs::read(dir.path().join(path)).unwrap();
         let install = || {
             run(ferrite(), dir.path(), "bundle install node.bundle --root machine");
@@ -96,8 +100,8 @@ fn a_released_bundle_is_installed_and_renewed() {
 }
 
 #[test]
-fn released_profiles_schedules_and_grants_work() {
-    for dir in unpacked() {
+fn released_profiles_schedules_grants_and_revocations_work() {
+    for (release, dir) in unpacked() {
         let dir = dir.path();
         let (upgraded, restored) = (start(ferrite(), dir, "data"), start(ferrite(), dir, "empty"));
         let as_admin = |cluster: &Cluster, line: &str| ctl_as("admin", ferrite(), dir, cluster, line);
@@ -108,6 +112,13 @@ fn released_profiles_schedules_and_grants_work() {
         as_admin(&restored, &format!("restore --from {}/backup", dir.display()));
         for cluster in [&upgraded, &restored] {
             assert_eq!(ctl_as("shop", ferrite(), dir, cluster, "get --txn greeting"), "hello\n");
+        }
+        if level_of(release) >= 6 {
+            for cluster in [&upgraded, &restored] {
+                let leaked = test_cluster::Ctl::at(&cluster.endpoints()[0]).dir(dir).timeout("60s");
+                let (code, _, error) = leaked.line("get --txn greeting --profile leaked.profile").texts();
+                assert!(code == 2 && error.contains("was revoked"), "{error}");
+            }
         }
         let grants = as_admin(&upgraded, "grants");
         assert!(grants.contains("auditor"), "{grants}");

@@ -1,5 +1,6 @@
 //! The optional formats of the releases open: zstd, encryption, a tenant policy, backups and change logs. From release 0.4.0
-//! on, they include blob files and transactional expiries, and from 0.5.0 on exact expiries and lineages.
+//! on, they include blob files and transactional expiries, from 0.5.0 on exact expiries and lineages, and from 0.6.0 on
+//! SST summaries and the owner of the backups' directory.
 //!
 //! Each fixture is a data directory. Its `backups` has a continuous backup, whose base is empty, and the full backup `last`.
 
@@ -133,8 +134,9 @@ async fn check_fixture(release: &str, name: &str, engine: &str, pd: u32, backup:
         read_all(&dir.join("store/engine")).keys().any(is_blob_file),
         level_of(release) >= 4
     );
+    assert_eq!(dir.join("backups/OWNER").exists(), level_of(release) >= 6);
 
-    for expected in [level_of(release), newest_level()] {
+    for expected in [oldest_level(), newest_level()] {
         cluster.start_all();
         assert_eq!(level(&cluster), expected);
         must_have_data(&cluster, release).await;
@@ -183,6 +185,16 @@ async fn plain_exact_expiries_open() {
 #[tokio::test(flavor = "multi_thread")]
 async fn encrypted_exact_expiries_open() {
     check_fixture("0.5.0", "encrypted", "ferrite engine 5 (encrypted)", 6, 256).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn plain_summaries_and_owners_open() {
+    check_fixture("0.6.0", "plain", "ferrite engine 6 key", 5, 1).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn encrypted_summaries_and_owners_open() {
+    check_fixture("0.6.0", "encrypted", "ferrite engine 6 (encrypted)", 6, 256).await;
 }
 
 #[test]

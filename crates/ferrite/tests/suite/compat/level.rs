@@ -49,7 +49,7 @@ fn only_the_command_finishes_an_upgrade_and_only_while_all_nodes_are_up() {
     let rejected = rejected.unwrap_err();
     assert!(rejected.status() == 409 && rejected.to_string().contains(&down), "{rejected}");
     must_exit(&cluster, &["upgrade"], 1, "");
-    assert_eq!(level(&cluster), level_of(PREVIOUS));
+    assert_eq!(level(&cluster), oldest_level());
 
     cluster.nodes[1].start();
     must_finish_upgrade(&cluster);
@@ -69,7 +69,7 @@ fn only_the_command_finishes_an_upgrade_and_only_while_all_nodes_are_up() {
 
 #[test]
 fn commands_that_finish_at_once_all_report_the_new_level() {
-    // This upgrade skips a level.
+    // This upgrade skips releases.
     let cluster = upgraded_cluster("0.3.0");
     must_report_unfinished(&cluster, "verdict  healthy", true);
     let endpoint = &cluster.endpoints()[0];
@@ -92,7 +92,7 @@ fn a_rebuilt_pd_has_the_level_of_its_store() {
 fn check_rebuilt_pd(release: &str) {
     let mut cluster = upgraded_cluster(release);
     let dir = cluster.nodes[0].data_dir().to_owned();
-    for expected in [level_of(release), newest_level()] {
+    for expected in [oldest_level(), newest_level()] {
         cluster.nodes[0].kill();
         std::fs::remove_dir_all(dir.join("pd")).unwrap();
         must_exit(&cluster, &["offline", "found-pd", dir.to_str().unwrap(), "--yes"], 0, "done");
