@@ -2,12 +2,13 @@
 
 mod entry;
 mod purges;
+mod releases;
 mod remedies;
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::Command;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
 use clap::Subcommand;
 
 use crate::scope::Scope;
@@ -19,15 +20,12 @@ use crate::{needs, system, tools};
 /// Run long fault-injection tests on real processes.
 ///
 /// Each test applies load, injects faults, and verifies every acknowledged write. `cargo xtask test`
-/// runs short versions of all but `upgrade`.
+/// runs short versions of all but `upgrade` and `fixtures`.
 #[derive(clap::Args)]
 #[command(verbatim_doc_comment)]
 pub struct Args {
     #[command(subcommand)]
     chaos: Chaos,
-    /// Use the RocksDB engine, which is slow to compile (docs/internals/engine.md).
-    #[arg(long, global = true)]
-    rocksdb: bool,
     /// The seed of the random operations and faults [default: a new one, which is printed].
     #[arg(long, global = true)]
     seed: Option<u32>,
@@ -154,14 +152,22 @@ enum Chaos {
         #[arg(long)]
         dev: bool,
     },
-    /// Upgrade a cluster from each release to this checkout, and return it to 0.3.0 or later before the upgrade is finished.
+    /// Upgrade a running cluster of each release to this checkout.
     ///
-    /// Builds the releases from git once. If FERRITE_RELEASED is the path of a `ferrite` binary, upgrades only from that.
-    Upgrade,
+    /// From the previous release, the upgrade is rolling, and every node also goes back. A cluster of an older one must reject a
+    /// single new node, and continue after all its nodes were stopped and replaced.
+    /// Builds the releases from git once, unless FERRITE_RELEASED names a directory that has them as VERSION/ferrite.
+    Upgrade {
+        /// Upgrade only from these releases, such as 0.6.0.
+        #[arg(value_name = "VERSION")]
+        only: Vec<String>,
+    },
+    /// Write this checkout's data, backups and configuration to tests/releases/VERSION. Run it on the commit of a release.
+    Fixtures,
     /// Produce each health condition, do what the status recommends, and require a healthy cluster with all acknowledged writes.
     ///
-    /// Runs one case per core. Full disks require root. Two cases build the first and the last release from git once, unless
-    /// FERRITE_FIRST_RELEASE and FERRITE_RELEASED are the paths of their `ferrite` binaries.
+    /// Runs one case per core. Full disks require root. One case builds the previous release from git once, unless
+    /// FERRITE_RELEASED names a directory that has it as VERSION/ferrite.
     Remedies {
         /// Run only the cases whose names contain one of these, such as `disk_full` or `forks`.
         #[arg(value_name = "NAME")]
@@ -203,16 +209,6 @@ enum Chaos {
     },
 }
 
-/// The releases and their commits.
-const RELEASES: [(&str, &str); 5] = [
-    ("0.1.0", "c9b6826"),
-    ("0.2.0", "5c103c48"),
-    ("0.3.0", "616ad68f"),
-    ("0.4.0", "3e24feb0"),
-    ("0.5.0", "1843cf32"),
-];
-/// The releases to which a node can return until the upgrade is finished.
-const WITH_ROLLBACK: [&str; 3] = ["0.3.0", "0.4.0", "0.5.0"];
 /// Tells the tests how much to load.
 const PRELOAD: &str = "FERRITE_CHAOS_PRELOAD_MIB";
 /// Data with which a store must serve again within 2 s.
@@ -243,7 +239,8 @@ impl Chaos {
     fn has_seed(&self) -> bool {
         !matches!(
             self,
-            Chaos::Upgrade
+            Chaos::Upgrade { .. }
+                | Chaos::Fixtures
                 | Chaos::Recipes
                 | Chaos::Remedies { .. }
                 | Chaos::Entry { .. }
@@ -260,14 +257,12 @@ pub fn run(args: &Args) -> Result<bool> {
     );
     system::ensure_with(&args.chaos.needs())?;
     let (name, dev, variables) = match &args.chaos {
-        Chaos::Upgrade => return upgrade(args),
-        Chaos::Recipes => return recipes(args),
+        Chaos::Upgrade { only } => return releases::upgrade(only),
+        Chaos::Fixtures => return releases::write_fixtures(),
+        Chaos::Recipes => return recipes(),
         Chaos::Purges { seconds } => return purges::run(args, *seconds),
-        Chaos::Remedies { only, seconds } => return remedies::run(args, only, *seconds),
-        Chaos::Entry { only } => {
-            ensure!(!args.rocksdb, "the entry port's test does not support --rocksdb");
-            return entry::run(only);
-        }
+        Chaos::Remedies { only, seconds } => return remedies::run(only, *seconds),
+        Chaos::Entry { only } => return entry::run(only),
         Chaos::Kill9 { kills: n, common } => ("kill9", common.dev, common.variables("FERRITE_CHAOS_KILLS", *n, SERVED_MIB)),
         Chaos::PowerCut { cuts: n, common } => (
             "power_cut leader_cut::power_cut",
@@ -330,10 +325,6 @@ pub fn run(args: &Args) -> Result<bool> {
     // Optimized tests would compile every crate again, because their dependencies have other features than the server's.
     test.args(Profile::Dev.flags())
         .env("FERRITE_BIN", workspace::binary(profile, "ferrite"));
-    if args.rocksdb {
-        server.arg("--features=ferrite-server/rocksdb");
-        test.env("FERRITE_TEST_CONFIG", workspace::root().join("tests/cluster/rocksdb.toml"));
-    }
     stage::must(&mut server)?;
     test.args(["--", "--exact", "--include-ignored", "--nocapture"])
         .args(name.split(' ').map(|name| format!("{module}::{name}")));
@@ -373,67 +364,11 @@ fn build_go_client() -> Result<PathBuf> {
     Ok(program)
 }
 
-fn recipes(args: &Args) -> Result<bool> {
-    ensure!(!args.rocksdb, "the test of the recipes does not support --rocksdb");
+fn recipes() -> Result<bool> {
     system::ensure_with(&[needs::HAPROXY])?;
     let mut report = Report::new("cluster");
     docs::build_and_run(&mut report, &["tests/recipes/README.md".to_owned()], &Scope::default())?;
     Ok(report.finish())
-}
-
-fn upgrade(args: &Args) -> Result<bool> {
-    ensure!(!args.rocksdb, "the upgrade test does not support --rocksdb");
-    let mut report = Report::new("cluster");
-    let binaries = match workspace::file_from_env("FERRITE_RELEASED")? {
-        Some(binary) => vec![("upgrade".to_owned(), binary)],
-        None => build_releases()?,
-    };
-    stage::must(&mut workspace::build(Profile::Dev, &["ferrite-server"]))?;
-    for (stage, binary) in binaries {
-        let version = Command::new(&binary).arg("--version").output();
-        let version = version.with_context(|| format!("run {}", binary.display()))?.stdout;
-        let version = String::from_utf8_lossy(&version);
-        let mut test = workspace::cargo(&["test", "--locked", "--package", CLUSTER_TESTS, "--test", "suite"]);
-        test.args(Profile::Dev.flags())
-            .args(["--", "--include-ignored", "--nocapture", "upgrade::rolling::"]);
-        if WITH_ROLLBACK.iter().any(|release| version.contains(release)) {
-            test.args(["upgrade::rollback::", "--skip", "a_release_rejects_an_encrypted_directory"]);
-        }
-        output::stage(&mut report, &stage, test.env("FERRITE_RELEASED", binary));
-    }
-    Ok(report.finish())
-}
-
-/// Returns the stage name and the `ferrite` of each release. They are built once, and share their compiled dependencies.
-fn build_releases() -> Result<Vec<(String, PathBuf)>> {
-    let target = workspace::cache().join("released-target");
-    let build = |(release, commit): (&str, &str)| Ok((format!("upgrade from {release}"), build_released(commit, &target)?));
-    let binaries = RELEASES.into_iter().map(build).collect::<Result<_>>()?;
-    if target.exists() {
-        std::fs::remove_dir_all(&target)?;
-    }
-    Ok(binaries)
-}
-
-/// Builds the released `ferrite` in the cache, where this checkout's cargo configuration does not apply.
-fn build_released(commit: &str, target: &Path) -> Result<PathBuf> {
-    let dir = tools::cached(&format!("ferrite-released-{commit}"), commit, |dir| {
-        let source = workspace::empty_dir(dir.join("source"))?;
-        let archive = source.join("source.tar");
-        workspace::git(&["archive", "--output", &archive.to_string_lossy(), commit])
-            .context("export the release; fetch the full git history or set FERRITE_RELEASED")?;
-        // With the commit's modification times, cargo would take the crates of the previous release for current.
-        stage::must(Command::new("tar").arg("-xmf").arg(archive).current_dir(&source))?;
-        let mut build = workspace::cargo(&["build", "--locked", "--package", "ferrite-server"]);
-        // The releases optimize every dependency, which takes most of their build time.
-        for setting in ["opt-level=0", "debug=false", "incremental=false", "package.\"*\".opt-level=0"] {
-            build.args(["--config", &format!("profile.dev.{setting}")]);
-        }
-        stage::must(build.current_dir(&source).env("CARGO_TARGET_DIR", target))?;
-        std::fs::copy(target.join("debug/ferrite"), dir.join("ferrite"))?;
-        Ok(std::fs::remove_dir_all(source)?)
-    })?;
-    Ok(dir.join("ferrite"))
 }
 
 impl Common {

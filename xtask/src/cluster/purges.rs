@@ -16,7 +16,6 @@ pub fn needs() -> Vec<needs::Need> {
 }
 
 pub fn run(args: &super::Args, seconds: u32) -> Result<bool> {
-    ensure!(!args.rocksdb, "the model of purges does not support --rocksdb");
     ensure!(system::is_root(), "full disks require root");
     stage::must(&mut workspace::build(Profile::Dev, &["ferrite-server"]))?;
     let mut report = Report::new("cluster");

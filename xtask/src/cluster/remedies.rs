@@ -1,22 +1,23 @@
 //! `cluster remedies`: runs the cases of `tests/cluster/tests/suite/remedies`.
 
-use std::path::PathBuf;
 use std::process::{Command, Stdio};
 
 use anyhow::{Result, ensure};
 
-use super::{RELEASES, build_released};
+use super::releases::{self, PREVIOUS, RELEASED};
 use crate::stage::{self, Report};
 use crate::test::output;
 use crate::workspace::{self, CLUSTER_TESTS, Profile};
 
 /// Uses the debug build, because only that has the short timers.
-pub fn run(args: &super::Args, only: &[String], seconds: u32) -> Result<bool> {
-    ensure!(!args.rocksdb, "the test of remedies does not support --rocksdb");
+pub fn run(only: &[String], seconds: u32) -> Result<bool> {
     let cases = select(only)?;
     stage::must(&mut workspace::build(Profile::Dev, &["ferrite-server"]))?;
     let (mut test, mut report) = (suite(), Report::new("cluster"));
-    test.envs(releases_for(&cases)?).arg("--exact").args(cases);
+    if cases.iter().any(|case| case.ends_with("mixed_versions")) {
+        test.env(RELEASED, &releases::binaries(&[PREVIOUS])?[0]);
+    }
+    test.arg("--exact").args(cases);
     loop {
         output::stage(&mut report, "remedies", &mut test);
         if report.has_failed() || report.duration().as_secs() >= u64::from(seconds) {
@@ -26,8 +27,8 @@ pub fn run(args: &super::Args, only: &[String], seconds: u32) -> Result<bool> {
 }
 
 fn suite() -> Command {
-    let mut test = workspace::cargo(&["test", "--locked", "--package", CLUSTER_TESTS, "--test", "suite"]);
-    test.args(Profile::Dev.flags()).args(["--", "--include-ignored"]);
+    let mut test = releases::suite(CLUSTER_TESTS);
+    test.arg("--include-ignored");
     test
 }
 
@@ -50,23 +51,4 @@ fn select(only: &[String]) -> Result<Vec<String>> {
     }
     cases.retain(|case| only.is_empty() || only.iter().any(|name| case.contains(name)));
     Ok(cases)
-}
-
-/// Returns the environment variables that name the released binaries which `cases` start. Builds those that are not set.
-fn releases_for(cases: &[String]) -> Result<Vec<(&'static str, PathBuf)>> {
-    let ([(_, first), .., (_, last)], target) = (RELEASES, workspace::cache().join("released-target"));
-    let mut binaries = Vec::new();
-    for (name, variable, commit) in [
-        ("pd_outdated", "FERRITE_FIRST_RELEASE", first),
-        ("mixed_versions", "FERRITE_RELEASED", last),
-    ] {
-        if cases.iter().any(|case| case.ends_with(name)) {
-            let binary = workspace::file_from_env(variable)?.map_or_else(|| build_released(commit, &target), Ok)?;
-            binaries.push((variable, binary));
-        }
-    }
-    if target.exists() {
-        std::fs::remove_dir_all(&target)?;
-    }
-    Ok(binaries)
 }

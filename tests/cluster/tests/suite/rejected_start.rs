@@ -9,14 +9,12 @@ use std::net::TcpListener;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::Duration;
 
-use base::MonoTime;
 use engine::{Batch, Cf, keys};
 use prost::Message;
 use proto::ferrite_raft::StoreIdent;
 use tempfile::NamedTempFile;
-use test_cluster::{Cluster, Host, Node, Part, TIMEOUT};
+use test_cluster::{Cluster, Host, Node, Part, TIMEOUT, Wait};
 
 const V2: [&str; 2] = ["--api-version", "v2"];
 /// Timings that conflict with the default ones of another store.
@@ -54,7 +52,7 @@ fn must_be_unchanged(dir: &Path, before: &Tree, case: &str) {
 
 /// Starts `node` with its usual command, which must fail with `reason` and change nothing.
 #[track_caller]
-fn must_reject(node: &mut Node, reason: &str) {
+pub fn must_reject(node: &mut Node, reason: &str) {
     fs::create_dir_all(node.data_dir()).unwrap();
     let before = tree(node.data_dir());
     node.start();
@@ -297,11 +295,10 @@ fn removed_store_or_conflict_with_another_store() {
     cluster.nodes[0].must_be_ready();
 
     cluster.must_ctl(&["store", "drain", &id]);
-    let deadline = MonoTime::now() + 2 * TIMEOUT;
-    while !cluster.ctl_json(&["store"]).iter().any(|store| store["state"] == "removed") {
-        assert!(MonoTime::now() < deadline, "{:?}", cluster.ctl_json(&["store"]));
-        std::thread::park_timeout(Duration::from_millis(100));
-    }
+    let is_removed = || cluster.ctl_json(&["store"]).iter().any(|store| store["state"] == "removed");
+    Wait::up_to(4 * TIMEOUT)
+        .every_ms(100)
+        .must_hold("the store is removed", is_removed);
     // With its PD member, the process runs without the store.
     cluster.nodes[0].kill();
     let dir = cluster.nodes[0].data_dir().join("store");

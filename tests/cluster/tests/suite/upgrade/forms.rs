@@ -1,4 +1,4 @@
-//! Names the forms that messages and data directories use, and compares them with those of a release.
+//! Names the forms that messages and data directories use, and compares them with those of the previous release.
 //!
 //! A form is anything that an older binary may not know:
 //!
@@ -11,8 +11,8 @@
 //! pd-snapshot:5             the version of a file
 //! ```
 //!
-//! The release's protobuf forms are in its `descriptors.bin`, and the others in its `forms.txt`. Its `additions.txt` has
-//! those that were new in it.
+//! The release's protobuf forms are in its `descriptors.bin`, and the others in its `forms.txt`. `tests/releases/additions.txt`
+//! has those that this build adds.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -49,17 +49,17 @@ impl Forms {
         self.0.contains(form)
     }
 
-    /// Returns the forms that `release` neither knows nor may ignore.
-    pub fn unknown_to(&self, release: &str) -> BTreeSet<String> {
-        &(&self.0 - &released_forms(release)) - &added_since(release, "ignorable")
+    /// Returns the forms that the previous release neither knows nor may ignore.
+    pub fn unreleased(&self) -> BTreeSet<String> {
+        &(&self.0 - &released_forms()) - &added("ignorable")
     }
 
     #[track_caller]
-    pub fn must_be_known_to(&self, release: &str) {
-        let unknown = self.unknown_to(release);
+    pub fn must_be_released(&self) {
+        let unknown = self.unreleased();
         assert!(
             unknown.is_empty(),
-            "release {release} does not know {unknown:?}; gate them by the cluster level, or see tests/releases/additions.txt"
+            "release {PREVIOUS} does not know {unknown:?}; gate them by the cluster level, or see tests/releases/additions.txt"
         );
     }
 
@@ -218,7 +218,7 @@ impl Forms {
     }
 
     fn add_level(&mut self, level: u32) {
-        self.add(format!("level:{}", ClusterLevel::from(level)));
+        self.add(format!("level:{level}"));
     }
 
     /// Adds a lock or a commit record, up to its first unknown tag. The parser of this build would accept new tags.
@@ -247,10 +247,10 @@ pub fn is_encrypted(dir: &Path) -> bool {
     dir.join("store/KEYS").exists() || dir.join("pd/KEYS").exists()
 }
 
-/// Returns the forms that `release` knows.
-pub fn released_forms(release: &str) -> BTreeSet<String> {
-    let descriptors = std::fs::read(fixture(release).join("descriptors.bin")).unwrap();
-    let list = std::fs::read_to_string(fixture(release).join("forms.txt")).unwrap();
+/// Returns the forms that the previous release knows.
+pub fn released_forms() -> BTreeSet<String> {
+    let descriptors = std::fs::read(fixture(PREVIOUS).join("descriptors.bin")).unwrap();
+    let list = std::fs::read_to_string(fixture(PREVIOUS).join("forms.txt")).unwrap();
     let listed = list
         .lines()
         .filter(|line| !line.starts_with('#'))
@@ -258,11 +258,9 @@ pub fn released_forms(release: &str) -> BTreeSet<String> {
     schema(&descriptors).into_keys().chain(listed.map(str::to_owned)).collect()
 }
 
-/// Returns the forms that this build and the releases after `release` list as `class`.
-pub fn added_since(release: &str, class: &str) -> BTreeSet<String> {
-    let later = RECORDED.into_iter().filter(|other| level_of(other) > level_of(release));
-    let read = |dir| std::fs::read_to_string(fixture(dir).join("additions.txt")).unwrap();
-    let list: String = later.chain(["."]).map(read).collect();
+/// Returns the forms that `additions.txt` lists as `class`.
+pub fn added(class: &str) -> BTreeSet<String> {
+    let list = std::fs::read_to_string(fixture("additions.txt")).unwrap();
     let forms = list
         .lines()
         .filter_map(|line| line.strip_prefix(class)?.split_whitespace().next());

@@ -1,4 +1,4 @@
-//! At the cluster level of a release, this build writes and sends nothing that the release does not know.
+//! At the previous cluster level, this build writes and sends nothing that the previous release does not know.
 
 use std::time::Duration;
 
@@ -6,19 +6,19 @@ use client::{Applied, Mutation, TxnOptions};
 use prost::Message;
 use proto::ferrite_raft;
 
-use super::forms::{CURRENT, Forms, added_since, released_forms};
+use super::forms::{CURRENT, Forms, added, released_forms};
 use super::load::Load;
 use super::tap::Tap;
 use super::*;
 
-/// Starts three nodes at the level of `release`, which advertise the addresses of `tap`.
-async fn tapped_cluster(tap: &Tap, release: &str) -> Cluster {
+/// Starts three nodes at the previous level, which advertise the addresses of `tap`.
+async fn tapped_cluster(tap: &Tap) -> Cluster {
     let mut cluster = Cluster::stopped(Host::on_loopback(3), &[Part::Both; 3], &[]);
     let members = cluster.endpoints().into_iter().zip(1..);
     let members = Vec::from_iter(members.map(|(address, number)| format!("pd-{number}={address}"))).join(",");
     for node in &mut cluster.nodes {
         let server = format!("server --initial-cluster {members} --status-addr {}", node.status);
-        node.set_command("env", &format!("{} ferrite {server}", at_level_of(release)));
+        node.set_command("env", &format!("{AT_PREVIOUS_LEVEL} ferrite {server}"));
         node.set_binary(ferrite());
         node.add_args(&["--config", fixture("small.toml").to_str().unwrap()]);
         for (flag, public) in [("addr", node.addr), ("pd-addr", node.pd_addr)] {
@@ -34,7 +34,6 @@ async fn tapped_cluster(tap: &Tap, release: &str) -> Cluster {
 /// Uses what [`Load`] does not. A feature with a gated form belongs here, whether it falls back or is rejected.
 async fn use_features(cluster: &Cluster) {
     let (raw, txn) = connect(cluster).await;
-    let has_level_5 = level(cluster) >= 5;
     let hour = Duration::from_secs(3600);
     let run = |args: &[&str]| ctl(ferrite(), cluster, args, "");
     raw.put("blob", "0".repeat(16 << 10)).await.unwrap();
@@ -48,12 +47,9 @@ async fn use_features(cluster: &Cluster) {
     let applied = txn.apply(vec![client::Check::at_least("counter", 1)], kept).await;
     assert!(matches!(applied, Ok(Applied::Committed { .. })), "{applied:?}");
     let exact = txn.apply(vec![], vec![Mutation::put("b", "3").with_ttl_ms(1)]).await;
+    assert!(matches!(exact, Ok(Applied::Committed { .. })), "{exact:?}");
     let serializable = txn.with_isolation(client::Isolation::Serializable);
-    let validated = serializable.run(async |txn| txn.put("b", "3").await).await;
-    for error in [exact.err(), validated.err()] {
-        let expected = (!has_level_5).then_some(Some(client::AbortKind::LevelTooLow));
-        assert_eq!(error.as_ref().map(client::Error::abort_kind), expected, "{error:?}");
-    }
+    serializable.run(async |txn| txn.put("b", "3").await).await.unwrap();
     let before = txn.timestamp().await.unwrap().0.to_string();
     let mut transaction = txn.begin(TxnOptions::default());
     transaction.get("b").await.unwrap();
@@ -69,12 +65,7 @@ async fn use_features(cluster: &Cluster) {
     run(&["flashback", "--prefix", "session", "--to-time", &before, "--yes"]);
     run(&["backup", "create", "--to", backups.path().join("full").to_str().unwrap()]);
     run(&["job"]);
-    let schedule = ["backup", "schedule", "create", "daily", "--to", "far", "--every", "1d"];
-    if has_level_5 {
-        run(&schedule);
-    } else {
-        must_exit(cluster, &schedule, 2, "requires cluster level 5");
-    }
+    run(&["backup", "schedule", "create", "daily", "--to", "far", "--every", "1d"]);
     let full = backups.path().join("full");
     let next = backups.path().join("next");
     run(&[
@@ -85,40 +76,20 @@ async fn use_features(cluster: &Cluster) {
         "--base",
         full.to_str().unwrap(),
     ]);
-    let revived = cluster.ctl(&["restore", "--from", full.to_str().unwrap(), "--revive-expired", "--dry-run"]);
-    let is_rejected = String::from_utf8_lossy(&revived.stderr).contains("level 5");
-    assert_eq!(is_rejected, !has_level_5, "{revived:?}");
+    run(&["restore", "--from", full.to_str().unwrap(), "--revive-expired", "--dry-run"]);
     let revocations = [proto::ferrite_tenant::Revocation::of_name("app", 1)];
     let revoked = ::recovery::access::copy(&::recovery::Connections::new(txn.pd()), &revocations).await;
-    assert!(revoked.unwrap_err().to_string().contains("requires cluster level 6"));
-    for setting in ["--gc-life-time=7d", "--priority=low"] {
-        must_exit(
-            cluster,
-            &["keyspace", "quota", "shop", setting],
-            2,
-            "requires cluster level 6",
-        );
-    }
+    revoked.unwrap();
     run(&["compact"]);
     run(&["member", "transfer-leader", "pd-2"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn nothing_newer_is_sent_or_written_at_the_previous_level() {
-    assert_eq!(level_of(PREVIOUS), u32::from(ClusterLevel::PREVIOUS));
-    check_forms(PREVIOUS, "lock-tag:b").await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn nothing_newer_is_sent_or_written_at_level_4() {
-    check_forms("0.4.0", "lock-tag:e").await;
-}
-
-/// `ttl_form` is the form in which a lock holds a TTL at the level of `release`.
-async fn check_forms(release: &str, ttl_form: &str) {
+    assert_eq!(level_of(PREVIOUS), old_level());
     let tap = Tap::default();
-    let mut cluster = tapped_cluster(&tap, release).await;
-    assert_eq!(level(&cluster), level_of(release));
+    let mut cluster = tapped_cluster(&tap).await;
+    assert_eq!(level(&cluster), old_level());
     let mut load = Load::start(&cluster).await;
     load.run(20).await;
     load.finish(&cluster).await;
@@ -133,20 +104,21 @@ async fn check_forms(release: &str, ttl_form: &str) {
         ".ferrite_raft.SnapshotPart:1",
         ".ferrite_pd.GroupMessage:1",
         "/pdpb.PD/StoreHeartbeat",
-        ttl_form,
+        "lock-tag:b",
+        "entry:frame",
         "write-tag:e",
     ] {
         assert!(forms.contains(form), "{form} was not sent");
     }
     cluster.nodes.iter().for_each(|node| forms.add_directory(node.data_dir()));
-    assert!(forms.contains("local:rm") && forms.contains("engine:5"));
-    forms.must_be_known_to(release);
+    assert!(forms.contains("local:rm") && forms.contains("engine:6"));
+    forms.must_be_released();
 }
 
 /// This also covers responses, and the requests that no test sends.
 #[test]
 fn every_new_protobuf_form_is_declared_gated_or_ignorable() {
-    let known = &released_forms(PREVIOUS) | &(&added_since(PREVIOUS, "gated") | &added_since(PREVIOUS, "ignorable"));
+    let known = &released_forms() | &(&added("gated") | &added("ignorable"));
     let undeclared = Vec::from_iter(CURRENT.keys().filter(|form| !known.contains(*form)));
     assert!(undeclared.is_empty(), "add {undeclared:?} to tests/releases/additions.txt");
 }
@@ -171,7 +143,7 @@ fn a_new_field_and_a_new_tag_are_found_inside_a_raft_entry() {
     let mut forms = Forms::default();
     forms.add_message(".ferrite_raft.Entry", &entry.encode_to_vec());
     assert_eq!(
-        Vec::from_iter(forms.unknown_to(PREVIOUS)),
+        Vec::from_iter(forms.unreleased()),
         [".ferrite_raft.Command:999", "write-tag:z"]
     );
 }

@@ -59,7 +59,7 @@ fn keys(round: usize) -> [Bytes; 2] {
     ["a", "z"].map(|prefix| format!("{prefix}{round}").into())
 }
 
-/// The largest values are compressed in the logs as soon as the cluster level allows that.
+/// The largest values are compressed in the logs.
 fn value(kind: &str, round: usize) -> Bytes {
     format!("{kind}{round}").repeat([1, 100, 1, 600][round % 4]).into()
 }
