@@ -71,7 +71,7 @@ async fn dictionaries_and_backups_in_sections_open() {
             let pairs: Vec<Pair> = raw.scan(.., ScanOptions::default()).try_collect().await.unwrap();
             assert!(pairs == documents(), "{} pairs differ", pairs.len());
             let usage = cluster.must_run("keyspace usage");
-            assert!(usage.contains("7d") && usage.contains("low"), "{usage}");
+            assert!(usage.contains("168h") && usage.contains("low"), "{usage}");
         }
     }
 }
