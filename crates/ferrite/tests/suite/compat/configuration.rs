@@ -2,7 +2,7 @@
 
 use super::*;
 
-/// The section and name of each key that an upgrade step in the changelog tells users to delete.
+/// The section and name of each key that an upgrade step in the changelog tells users to remove.
 const REMOVED_KEYS: [(&str, &str); 1] = [("engine", "kind")];
 
 fn all_keys(release: &str) -> PathBuf {
@@ -40,14 +40,14 @@ fn every_released_configuration_key_keeps_its_value() {
 }
 
 #[test]
-fn the_error_for_a_removed_key_says_to_delete_it() {
+fn the_error_for_a_removed_key_says_to_remove_it() {
     let mut command = Command::new(ferrite());
     command.args(["server", "--check-config", "--config"]).arg(all_keys("0.6.0"));
     let output = command.output().unwrap();
     assert_eq!(output.status.code(), Some(2), "{output:?}");
     let errors = String::from_utf8(output.stderr).unwrap();
     for (section, key) in REMOVED_KEYS {
-        let is_explained = |line: &str| line.contains(&format!("{section}.{key}")) && line.contains("delete");
+        let is_explained = |line: &str| line.contains(&format!("{section}.{key}")) && line.contains("remove it");
         assert!(errors.lines().any(is_explained), "{errors}");
     }
 }
