@@ -2,7 +2,8 @@
 
 use anyhow::Result;
 
-use crate::stage::{self, Report};
+use crate::stage::Report;
+use crate::test::output;
 use crate::{system, workspace};
 
 /// The packages with modules named `interleavings`.
@@ -22,6 +23,6 @@ pub fn run() -> Result<bool> {
     let packages = PACKAGES.into_iter().chain(["ferrite-sync", workspace::FEATURES]);
     cargo.args(packages.map(|name| format!("--package={name}")));
     cargo.args(["--", "::interleavings::", "--show-output"]);
-    report.stage("models", || stage::run_tests(&mut cargo));
+    output::stage(&mut report, "models", &mut cargo);
     Ok(report.finish())
 }

@@ -10,7 +10,6 @@ use anyhow::{Context, Result, ensure};
 use serde_json::json;
 
 use self::run::{Attempt, Run};
-use crate::scope::Scope;
 use crate::stage::{self, Outcome};
 use crate::{seed, workspace};
 
@@ -39,9 +38,6 @@ pub struct Args {
     /// Print the names of all groups as a JSON array, and run nothing. The hosted workflow starts a job for each.
     #[arg(long, exclusive = true)]
     groups: bool,
-    /// Print the Rust tests and the pages that CI leaves out, and run nothing.
-    #[arg(long, exclusive = true)]
-    left_out: bool,
     /// Continue the last run, with its seed.
     #[arg(long, conflicts_with_all = ["seed", "list"])]
     resume: bool,
@@ -51,12 +47,6 @@ pub struct Args {
 }
 
 pub fn run(args: &Args) -> Result<bool> {
-    if args.left_out {
-        Scope::new(true)?
-            .left_out()
-            .for_each(|(path, name)| println!("{path} {name}"));
-        return Ok(true);
-    }
     if args.groups {
         println!("{}", json!(groups()));
         return Ok(true);

@@ -5,11 +5,10 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
-use serde_json::Value;
 
-use crate::scope::Scope;
 use crate::stage::{self, Outcome, Report};
 use crate::target::{Build, Target};
+use crate::test::{binary, output};
 use crate::workspace::{self, Profile};
 use crate::{rustc, system};
 
@@ -41,7 +40,7 @@ enum Platform {
     },
     /// Run `cargo check` for Apple Silicon, on the server with its tests and on the Rust, Python, Node and Java clients.
     Apple,
-    /// Run CI's part of `cargo test` on the POSIX path, which macOS uses instead of Linux's system calls.
+    /// Run `cargo test` on the POSIX path, which macOS uses instead of Linux's system calls.
     Posix,
 }
 
@@ -56,7 +55,7 @@ pub fn run(args: &Args) -> Result<bool> {
         }
         Platform::Posix => {
             system::ensure_with(&[("ps", "procps")])?;
-            report.stage("tests", || stage::run(&mut posix_tests()?));
+            report.command("tests", &mut posix_tests());
         }
     }
     Ok(report.finish())
@@ -76,15 +75,13 @@ fn arm(report: &mut Report, named: Option<&Path>) -> Result<()> {
     let server = target.runnable(&dir.join("ferrite"))?;
     stage::must(Command::new(&server).arg("--version"))?;
     report.stage("64 KiB pages", || check_page_size(&server));
-    report.stage("data of every release", || {
-        let mut tests = suite(SERVER)?;
-        stage::run_tests(tests.args(["compat::", "--test-threads=1"]).env("FERRITE_BIN", &server))
-    });
-    report.stage("cluster with two x86 stores", || {
-        let mut tests = suite(workspace::CLUSTER_TESTS)?;
-        tests.args(["architectures::", "--ignored", "--nocapture"]);
-        stage::run_tests(tests.env("FERRITE_OTHER_ARCHITECTURE", &server))
-    });
+    let mut tests = suite(SERVER)?;
+    tests.args(["compat::", "--test-threads=1"]).env("FERRITE_BIN", &server);
+    output::stage(report, "data of every release", &mut tests);
+    let mut tests = suite(workspace::CLUSTER_TESTS)?;
+    tests.args(["architectures::", "--ignored", "--nocapture"]);
+    tests.env("FERRITE_OTHER_ARCHITECTURE", &server);
+    output::stage(report, "cluster with two x86 stores", &mut tests);
     Ok(())
 }
 
@@ -102,21 +99,9 @@ fn check_page_size(server: &Path) -> Result<Outcome> {
 
 /// Builds a package's integration tests, and returns their program. Under `cargo test`, they would start the host's server.
 fn suite(package: &str) -> Result<Command> {
-    let mut cargo = workspace::cargo(&["test", "--locked", "--no-run", "--test=suite", "--package", package]);
-    cargo
-        .args(Profile::Dev.flags())
-        .arg("--message-format=json-render-diagnostics");
-    let messages = stage::output(&mut cargo)?;
-    let program = |line: &str| {
-        let message: Value = serde_json::from_str(line).ok()?;
-        let mut command = Command::new(message["executable"].as_str()?);
-        command.current_dir(Path::new(message["manifest_path"].as_str()?).parent()?);
-        (message["target"]["name"] == "suite").then_some(command)
-    };
-    messages
-        .lines()
-        .find_map(program)
-        .with_context(|| format!("cargo built no tests of {package}"))
+    let built = binary::build(&[&["--test=suite", "--package", package], Profile::Dev.flags()].concat())?;
+    let suite = built.first().with_context(|| format!("cargo built no tests of {package}"))?;
+    Ok(suite.command())
 }
 
 /// Without `packages`, it checks the default members.
@@ -135,13 +120,10 @@ fn apple_check(packages: &[&str]) -> Result<Command> {
     Ok(cargo)
 }
 
-fn posix_tests() -> Result<Command> {
-    let mut cargo = workspace::cargo(&["test", "--locked", "--no-fail-fast", "--quiet", "--features=posix", "--"]);
-    for (_, test) in Scope::new(true)?.left_out().filter(|(path, _)| path.starts_with("crates/")) {
-        cargo.args(["--skip", test]);
-    }
+fn posix_tests() -> Command {
+    let mut cargo = workspace::cargo(&["test", "--locked", "--no-fail-fast", "--quiet", "--features=posix"]);
     if let Ok(expected) = std::env::var(testkit::EXPECTED_SKIPS) {
         cargo.env(testkit::EXPECTED_SKIPS, format!("{expected},{POSIX_SKIPS}"));
     }
-    Ok(cargo)
+    cargo
 }

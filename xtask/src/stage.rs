@@ -2,7 +2,7 @@
 //! failure.
 
 use std::path::PathBuf;
-use std::process::{Command, ExitStatus, Stdio};
+use std::process::{Command, ExitStatus};
 use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
@@ -166,19 +166,6 @@ pub fn run(command: &mut Command) -> Result<Outcome> {
     Ok(Outcome::of(status))
 }
 
-/// Like [`run`] for Rust tests, but a filter that matches none is an error.
-pub fn run_tests(command: &mut Command) -> Result<Outcome> {
-    eprintln!("$ {}", line_of(command));
-    let output = command.stderr(Stdio::inherit()).output().context("start the tests")?;
-    let printed = String::from_utf8_lossy(&output.stdout);
-    print!("{printed}");
-    let has_run = printed
-        .lines()
-        .any(|line| line.starts_with("running ") && line != "running 0 tests");
-    anyhow::ensure!(has_run, "no test ran");
-    Ok(Outcome::of(output.status))
-}
-
 /// Runs `command`, and fails with its command line unless it succeeds.
 pub fn must(command: &mut Command) -> Result<()> {
     match run(command)? {
@@ -217,7 +204,7 @@ pub fn line_of(command: &Command) -> String {
     let program = program.file_name().unwrap_or(program.as_os_str());
     let words = std::iter::once(program).chain(command.get_args());
     let line = words.map(|word| word.to_string_lossy()).collect::<Vec<_>>().join(" ");
-    // CI ends its test commands with hundreds of these.
+    // A command that includes the slow tests ends with one of these for each other ignored test.
     match (line.split_once(" --skip "), line.matches(" --skip ").count()) {
         (Some((start, _)), count @ 10..) => format!("{start} (and {count} times --skip)"),
         _ => line,

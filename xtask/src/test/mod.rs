@@ -1,5 +1,6 @@
 //! `test`: the tests that `cargo test` leaves out, or a chosen part of all tests.
 
+pub mod binary;
 pub mod clients;
 mod dashboard;
 pub mod docs;
@@ -14,6 +15,7 @@ use std::process::Command;
 use anyhow::{Result, ensure};
 use clap::ValueEnum;
 
+use self::binary::Test;
 use self::prerequisites::Available;
 use crate::packages::{self, Package};
 use crate::scope::Scope;
@@ -38,6 +40,7 @@ const SIMULATIONS: [(&str, &str, u32, u32); 11] = [
     ("simulation: broken links", "links", 80, 80),
 ];
 const QUICK_SEEDS: u32 = 4;
+const EXTERNAL_STAGE: &str = "database tests that require root or other programs";
 /// CI has other tests of the protocols that these third-party clients use, and of the code in the services' doctests.
 const NOT_IN_CI: [Part; 3] = [Part::RedisLibraries, Part::Openapi, Part::Doctests];
 
@@ -67,7 +70,7 @@ enum Part {
 /// the dashboard, and the commands in the README and the manual.
 ///
 ///   cargo xtask test --quick                  changed crates and a few simulator seeds
-///   cargo xtask test -p ferrite-engine crash  passes the arguments to `cargo test`
+///   cargo xtask test -p ferrite-engine crash  passes the arguments to `cargo test`, and adds the slow tests
 ///
 /// Prerequisites are checked before the build. As root on Debian or Ubuntu, missing system packages
 /// are installed. Otherwise the install command is printed, and the tests that require them are
@@ -80,11 +83,11 @@ enum Part {
     group(clap::ArgGroup::new("containers"))
 )]
 pub struct Args {
-    /// Omit what CI leaves to `cargo xtask nightly`. Also applies to --database, --build, --only, --docs and cargo's arguments.
+    /// Omit the slow tests, and whatever else CI leaves to `cargo xtask nightly`.
     #[arg(long)]
     ci: bool,
-    /// Run `cargo test`, and install nothing.
-    #[arg(long, group = "suite")]
+    /// Run `cargo test` with its slow tests, and install nothing.
+    #[arg(long, group = "suite", conflicts_with = "ci")]
     database: bool,
     /// Build the workspace, but run only these parts. `manual` uses the Python client that `bindings` builds.
     #[arg(long, group = "suite", value_name = "PART", value_delimiter = ',')]
@@ -143,7 +146,7 @@ pub struct Args {
 
 pub fn run(args: &Args) -> Result<bool> {
     let mut report = Report::new("test");
-    let scope = &Scope::new(args.ci)?;
+    let scope = &Scope { is_ci: args.ci };
     let mut parts = Part::value_variants().to_vec();
     if !args.only.is_empty() {
         parts.retain(|part| args.only.contains(part));
@@ -153,9 +156,9 @@ pub fn run(args: &Args) -> Result<bool> {
     match args {
         Args { database: true, .. } => {
             let mut test = workspace::cargo(&["test", "--locked", "--no-fail-fast", "--quiet", "--"]);
-            report.command("cargo test", test.args(scope.skips()));
+            report.command("cargo test", test.args(slow_tests(scope, &[""; 0])?));
         }
-        Args { quick: true, .. } => quick(&mut report, args.since.as_deref())?,
+        Args { quick: true, .. } => quick(&mut report, scope, args.since.as_deref())?,
         Args { build: true, .. } => drop(build(&mut report, scope, &parts, &["--tests"])?),
         Args { docs: Some(pages), .. } => docs::build_and_run(&mut report, pages, scope)?,
         Args { dashboard: true, .. } => dashboard::build_and_run(&mut report)?,
@@ -205,12 +208,14 @@ fn beyond_cargo_test(report: &mut Report, scope: &Scope, parts: &[Part]) -> Resu
         return Ok(());
     }
     let selection = available.beyond_default(&packages::all()?);
+    let has_rust = parts.contains(&Part::Rust);
+    let rust_filter = has_rust.then(|| slow_tests(scope, &selection)).transpose()?;
     // In reverse, so that the simulations, for which nothing waits, come last.
     let background = parts.iter().rev().flat_map(|part| background_of(*part, scope)).collect();
     report.with_background(background, |report| {
         // These already fill the machine, and some depend on election timeouts.
-        if parts.contains(&Part::Rust) {
-            rust_tests(report, &selection, &scope.skips());
+        if let Some(filter) = &rust_filter {
+            rust_tests(report, &selection, filter);
         }
         let waiting = parts.iter().filter_map(|part| waiting_stage_of(*part, report)).collect();
         report.beside(waiting, |report| {
@@ -235,17 +240,35 @@ fn run_in_turn(part: Part, report: &mut Report, scope: &Scope, available: &Avail
             .notes
             .push("skipped the command-line reference, because a program was not built".into()),
         Part::Manual => docs::run(report, scope),
-        Part::External => {
-            let mut external = workspace::cargo(&["test", "--locked", "--quiet", "--no-fail-fast", "--test=suite"]);
-            external.args(["--", "--ignored", "external::"]).args(scope.skips());
-            output::stage(report, "database tests that require root or other programs", &mut external);
-        }
+        Part::External => match external_tests(scope) {
+            Ok(mut tests) => output::stage(report, EXTERNAL_STAGE, &mut tests),
+            Err(error) => report.stage(EXTERNAL_STAGE, || Err(error)),
+        },
         Part::Doctests => {
             let mut doctests = workspace::cargo(&["test", "--locked", "--doc", "--quiet"]);
             report.command("doctests", doctests.args(selection));
         }
         Part::Dpdk => dpdk::test(report, &available.workspace(), "af_packet"),
     }
+}
+
+fn external_tests(scope: &Scope) -> Result<Command> {
+    let mut test = workspace::cargo(&["test", "--locked", "--quiet", "--no-fail-fast", "--test=suite"]);
+    test.args(["--", "--ignored", binary::EXTERNAL]);
+    if scope.is_ci {
+        let mut tests = binary::tests(&["--test=suite"])?;
+        tests.retain(|test| test.name.starts_with(binary::EXTERNAL));
+        test.args(binary::skips(&tests, Test::is_slow)?);
+    }
+    Ok(test)
+}
+
+/// Returns the arguments with which a test harness adds the slow tests of `scope`. `selection` has arguments of `cargo test`.
+fn slow_tests(scope: &Scope, selection: &[impl AsRef<str>]) -> Result<Vec<String>> {
+    if scope.is_ci {
+        return Ok(Vec::new());
+    }
+    binary::with_slow(&binary::tests(selection)?)
 }
 
 /// Returns the stage of a part that mostly waits for timers. It runs beside the others, at their priority.
@@ -281,7 +304,7 @@ fn simulation(workload: &str, seeds: u32) -> Command {
     command
 }
 
-fn quick(report: &mut Report, since: Option<&str>) -> Result<()> {
+fn quick(report: &mut Report, scope: &Scope, since: Option<&str>) -> Result<()> {
     system::ensure_with(&[needs::GIT])?;
     let changed = packages::changed(since)?;
     let available = prerequisites::install(report, &changed)?;
@@ -290,7 +313,10 @@ fn quick(report: &mut Report, since: Option<&str>) -> Result<()> {
         eprintln!("no crate has changed; use --since to compare with an earlier revision");
     } else if !tested.is_empty() {
         build_server_for(tested.iter().copied())?;
-        rust_tests(report, &packages::flags(tested), &["--skip", "chaos::"]);
+        let selection = packages::flags(tested);
+        let mut filter = slow_tests(scope, &selection)?;
+        filter.extend(["--skip".into(), "chaos::".into()]);
+        rust_tests(report, &selection, &filter);
     }
     if !report.has_failed() {
         report.command("build the simulator", &mut workspace::build(Profile::Dev, &["ferrite-sim"]));
@@ -304,29 +330,36 @@ fn quick(report: &mut Report, since: Option<&str>) -> Result<()> {
 }
 
 fn selection(report: &mut Report, scope: &Scope, arguments: &[String]) -> Result<()> {
-    let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
-    let selected = packages::selected(&arguments)?;
-    let available = prerequisites::install(report, &selected)?;
-    ensure!(
-        selected.iter().all(|package| available.can_test(package)),
-        "the selected tests cannot run without the prerequisites above"
-    );
-    build_server_for(&selected)?;
-    let mut test = workspace::cargo(&["test", "--locked"]);
+    let mut arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
+    prepare(report, &packages::selected(&arguments)?)?;
     // Naming a package would deselect the default ones. Only the debug build is shared with the whole workspace.
     if !packages::named(&arguments).is_empty() && !arguments.contains(&"--release") {
-        test.args(["--package", workspace::FEATURES]);
+        arguments.splice(..0, ["--package", workspace::FEATURES]);
     }
+    let has = |flags: &[&str]| arguments.iter().any(|word| flags.contains(word));
+    let mut test = workspace::cargo(&["test", "--locked"]);
     test.args(&arguments);
-    if scope.is_ci {
-        test.args((!arguments.contains(&"--")).then_some("--")).args(scope.skips());
+    if has(&["--no-run", "--list"]) {
+        report.command("cargo test", &mut test);
+        return Ok(());
     }
-    if arguments.iter().any(|word| ["--no-run", "--list"].contains(word)) {
-        report.command("cargo test", &mut test)
-    } else {
-        output::stage(report, "cargo test", &mut test)
+    if !has(&["--doc", "--ignored", "--include-ignored"]) {
+        let for_cargo = Vec::from_iter(arguments.iter().take_while(|word| **word != "--"));
+        test.args((!has(&["--"])).then_some("--"))
+            .args(slow_tests(scope, &for_cargo)?);
     }
+    output::stage(report, "cargo test", &mut test);
     Ok(())
+}
+
+/// Installs and builds what the tests of `packages` start.
+pub fn prepare(report: &mut Report, packages: &[Package]) -> Result<()> {
+    let available = prerequisites::install(report, packages)?;
+    ensure!(
+        packages.iter().all(|package| available.can_test(package)),
+        "the selected tests cannot run without the prerequisites above"
+    );
+    build_server_for(packages)
 }
 
 /// Builds the server if the tests of `packages` start it.
@@ -340,7 +373,7 @@ fn build_server_for<'a>(packages: impl IntoIterator<Item = &'a Package>) -> Resu
 /// Runs unit and integration tests. `filter` has arguments of the test harness.
 ///
 /// nextest is faster than cargo, because it runs the tests of several binaries at once. It also lists the slow ones.
-fn rust_tests(report: &mut Report, selection: &[String], filter: &[&str]) {
+fn rust_tests(report: &mut Report, selection: &[String], filter: &[String]) {
     let mut test = workspace::cargo(&["test", "--tests", "--no-fail-fast"]);
     if let Ok(nextest) = prerequisites::nextest() {
         test = Command::new(nextest);

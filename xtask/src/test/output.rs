@@ -8,8 +8,8 @@ use testkit::ExpectedSkips;
 
 use crate::stage::{self, Outcome, Report};
 
-/// Runs a test command as a stage that fails if no test ran, or if one was skipped unexpectedly. Failed and skipped tests are
-/// listed in the summary.
+/// Runs a test command as a stage that fails if no test ran, if one of its filters ran none, or if a test was skipped unexpectedly.
+/// Failed and skipped tests are listed in the summary.
 pub fn stage(report: &mut Report, name: &str, command: &mut Command) {
     let mut tally = Tally {
         expected_skips: ExpectedSkips::from_env(),
@@ -23,12 +23,15 @@ pub fn stage(report: &mut Report, name: &str, command: &mut Command) {
 struct Tally {
     expected_skips: ExpectedSkips,
     passed: u64,
+    /// The filters that no test has matched so far.
+    unmatched: Vec<String>,
     notes: Vec<String>,
 }
 
 impl Tally {
     fn run(&mut self, command: &mut Command, out: &mut impl Write) -> Result<Outcome> {
         eprintln!("$ {}", stage::line_of(command));
+        self.unmatched = filters_of(command);
         let (reader, writer) = std::io::pipe()?;
         let mut child = command
             .stdout(writer.try_clone()?)
@@ -45,6 +48,11 @@ impl Tally {
         }
         let status = child.wait()?;
         ensure!(!status.success() || self.passed > 0, "no test ran; check the filter");
+        ensure!(
+            !status.success() || self.unmatched.is_empty(),
+            "no test ran for {:?}; check the filter, and whether the test is ignored",
+            self.unmatched
+        );
         for test in self.notes.iter().filter_map(|note| note.strip_prefix("skipped ")) {
             self.expected_skips.check(test, &format!("{test} did not run"))?;
         }
@@ -52,6 +60,13 @@ impl Tally {
     }
 
     fn read(&mut self, line: &str) {
+        // With `--nocapture`, the output of another test can precede the name.
+        if let Some((start, result)) = line.split_once(" ...")
+            && let Some((_, name)) = start.rsplit_once("test ")
+            && !result.starts_with(" ignored")
+        {
+            self.unmatched.retain(|filter| !name.contains(filter));
+        }
         match line.split_whitespace().collect::<Vec<_>>()[..] {
             ["test", "result:", _, count, "passed;", ..] => self.passed += count.parse().unwrap_or(0),
             // nextest itself fails if no test ran.
@@ -72,6 +87,26 @@ impl Tally {
     }
 }
 
+/// Returns the filters that `command` passes to Rust's test harness. Returns none if the harness will not print the tests' names.
+fn filters_of(command: &Command) -> Vec<String> {
+    let words = Vec::from_iter(command.get_args().map(|word| word.to_string_lossy()));
+    if words
+        .iter()
+        .any(|word| ["nextest", "--quiet", "-q"].contains(&word.as_ref()) || word.starts_with("--format"))
+    {
+        return Vec::new();
+    }
+    let (mut words, mut filters) = (words.into_iter().skip_while(|word| word != "--"), Vec::new());
+    while let Some(word) = words.next() {
+        if ["--skip", "--test-threads", "--color", "--logfile"].contains(&word.as_ref()) {
+            words.next();
+        } else if !word.starts_with('-') {
+            filters.push(word.into_owned());
+        }
+    }
+    filters
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -90,6 +125,21 @@ mod tests {
         assert!(run(none).0.is_err());
         let some = format!("echo 'test result: ok. 2 passed; 0 failed'; {none}");
         assert_eq!(run(&some).0.unwrap(), Outcome::Passed);
+    }
+
+    #[test]
+    fn each_of_several_filters_must_run_a_test() {
+        let script =
+            "echo 'test a::one ... ok'; echo 'noise test b::two - should panic ... '; echo 'test c::slow ... ignored, slow:'
+            echo 'test result: ok. 2 passed; 0 failed'";
+        let passes = |arguments: &str| {
+            let mut command = Command::new("sh");
+            command.args(["-c", script, "--"]).args(arguments.split(' '));
+            Tally::default().run(&mut command, &mut Vec::new()).is_ok()
+        };
+        assert!(passes("a:: --nocapture two --skip other"));
+        assert!(!passes("a:: renamed"));
+        assert!(!passes("a:: c::slow"));
     }
 
     #[test]

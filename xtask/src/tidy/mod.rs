@@ -91,15 +91,10 @@ pub fn check() -> Result<bool> {
 }
 
 fn rules() -> Vec<Rule> {
-    [
-        source::rules(),
-        crates::rules(),
-        docs::rules(),
-        vec![crate::scope::tidy_rule()],
-    ]
-    .into_iter()
-    .flatten()
-    .collect()
+    [source::rules(), crates::rules(), docs::rules()]
+        .into_iter()
+        .flatten()
+        .collect()
 }
 
 /// Returns every text file that git tracks or would track.

@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Instant;
 use std::{env, fs, thread};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use testkit::Capability;
 
 use self::page::Page;
@@ -35,6 +35,7 @@ const PREBUILT_VARIABLE: &str = "FERRITE_DOCS_BINARIES";
 struct Job {
     page: String,
     api_version: &'static str,
+    is_in_ci: bool,
     script: String,
 }
 
@@ -105,15 +106,6 @@ pub fn steps(markdown: &str) -> Result<Vec<Step<'_>>> {
     Ok(steps)
 }
 
-/// Returns the API versions on which a file runs as a page. An invalid page has none, and fails the manual's stage.
-pub fn api_versions(file: &tidy::File) -> Vec<&'static str> {
-    if !is_page(&file.path) {
-        return Vec::new();
-    }
-    let jobs = jobs_of(&file.path, &file.text).unwrap_or_default();
-    jobs.iter().map(|job| job.api_version).collect()
-}
-
 fn is_page(path: &str) -> bool {
     path == "README.md" || path.starts_with("docs/") && path.ends_with(".md")
 }
@@ -129,7 +121,8 @@ fn all_jobs(scope: &Scope) -> Result<Vec<Job>> {
             jobs.extend(jobs_of(&path, &text).context(path)?);
         }
     }
-    jobs.retain(|job| scope.has_page(&job.page, job.api_version));
+    jobs.retain(|job| job.is_in_ci || !scope.is_ci);
+    ensure!(!jobs.is_empty(), "no page has a `test-ci` directive");
     Ok(jobs)
 }
 
@@ -155,9 +148,13 @@ fn jobs_of(path: &str, markdown: &str) -> Result<Vec<Job>> {
         (false, false) => &["v1"],
         (false, true) => &["v1", "v2"],
     };
+    if let Some(version) = page.in_ci.iter().find(|version| !versions.contains(version)) {
+        bail!("`test-ci` names {version}, but the page runs no command on that API version");
+    }
     let job = |api_version| Job {
         page: path.to_owned(),
         api_version,
+        is_in_ci: page.in_ci.contains(&api_version),
         script: script.clone(),
     };
     Ok(versions.iter().copied().map(job).collect())

@@ -9,6 +9,8 @@ use anyhow::{Context, Result, bail};
 pub struct Page<'a> {
     pub steps: Vec<Step<'a>>,
     pub also_on_v2: bool,
+    /// The API versions on which CI runs it.
+    pub in_ci: Vec<&'a str>,
     /// The lines at which `no-run` lacks a reason.
     pub unexplained: Vec<usize>,
 }
@@ -61,6 +63,8 @@ impl<'a> Page<'a> {
                 page.add_commands(&[(number, command)], "", HIDDEN).with_context(context)?;
             } else if comment(text, "test-api:") == Some("v1 v2") {
                 page.also_on_v2 = true;
+            } else if let Some(versions @ ("v1" | "v2" | "v1 v2")) = comment(text, "test-ci:") {
+                page.in_ci = versions.split(' ').collect();
             } else if let Some(reason) = comment(text, "no-run:") {
                 page.unexplained.extend(reason.is_empty().then_some(number));
                 break;

@@ -49,6 +49,9 @@ fn mistakes_in_a_page_are_rejected() {
         "<!-- test true -->\n",
         "```sh no-run\n```\n",
         "<!-- no-run: -->\n",
+        "<!-- test-ci: v1 -->\n",
+        "<!-- test-ci: -->\n```sh\ntrue\n```\n",
+        "<!-- test-ci: v2 -->\n```sh\ntrue\n```\n",
     ] {
         assert!(jobs_of("docs/quick-start.md", page).is_err(), "{page}");
     }
@@ -68,6 +71,15 @@ fn a_page_chooses_how_often_it_runs() {
             runs,
             "{start}"
         );
+    }
+}
+
+#[test]
+fn a_page_names_the_versions_on_which_ci_runs_it() {
+    for (directive, in_ci) in [("", [false, false]), ("<!-- test-ci: v2 -->", [false, true])] {
+        let page = format!("<!-- test-api: v1 v2 -->\n{directive}\n```sh\ntrue\n```\n");
+        let jobs = jobs_of("README.md", &page).unwrap();
+        assert_eq!(Vec::from_iter(jobs.iter().map(|job| job.is_in_ci)), in_ci);
     }
 }
 
