@@ -33,6 +33,7 @@ mod scope;
 mod seed;
 mod sim;
 mod stage;
+mod stress;
 mod system;
 mod target;
 mod test;
@@ -68,6 +69,7 @@ enum Verb {
     Tidy(tidy::Args),
     Lint(lint::Args),
     Test(test::Args),
+    Stress(stress::Args),
     Nightly(nightly::Args),
     NewMachine(new_machine::Args),
     Sim(sim::Args),
@@ -96,6 +98,7 @@ fn main() -> std::process::ExitCode {
         Verb::Tidy(args) => tidy::run(&args),
         Verb::Lint(args) => lint::run(&args),
         Verb::Test(args) => test::run(&args),
+        Verb::Stress(args) => stress::run(&args),
         Verb::Nightly(args) => nightly::run(&args),
         Verb::NewMachine(args) => new_machine::run(&args),
         Verb::Sim(args) => sim::run(&args),

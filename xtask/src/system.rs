@@ -147,6 +147,10 @@ pub fn has(program: &str) -> bool {
     dirs.any(|dir| dir.join(program).is_file())
 }
 
+pub fn cores() -> usize {
+    std::thread::available_parallelism().map_or(1, usize::from)
+}
+
 /// Builds a real program, because a compiler is often installed without headers or a linker.
 fn compiles() -> bool {
     let dir = workspace::target().join("xtask-probe");

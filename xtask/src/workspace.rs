@@ -6,6 +6,7 @@ use std::process::Command;
 use std::sync::OnceLock;
 
 use anyhow::{Context, Result, ensure};
+use serde_json::Value;
 
 use crate::stage;
 
@@ -151,4 +152,16 @@ pub fn file_from_env(variable: &str) -> Result<Option<PathBuf>> {
     };
     ensure!(path.is_file(), "{variable}={} is not a file", path.display());
     Ok(Some(std::path::absolute(path)?))
+}
+
+pub fn read_json(path: &Path) -> Result<Value> {
+    let text = std::fs::read(path).with_context(|| format!("read {}", path.display()))?;
+    serde_json::from_slice(&text).with_context(|| format!("parse {}", path.display()))
+}
+
+/// A kill or a full disk leaves the previous contents.
+pub fn save_json(path: &Path, value: &Value) -> Result<()> {
+    let next = path.with_extension("new");
+    let saved = std::fs::write(&next, value.to_string()).and_then(|()| std::fs::rename(&next, path));
+    saved.with_context(|| format!("write {}", path.display()))
 }

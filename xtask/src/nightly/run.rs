@@ -1,6 +1,6 @@
 //! The saved state of a nightly run. Each step has its own result and lock, so several processes can share the work.
 
-use std::fs::{self, File, TryLockError};
+use std::fs::{File, TryLockError};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use super::steps::{self, Step};
 use crate::stage::{self, Outcome};
-use crate::workspace;
+use crate::workspace::{self, read_json, save_json};
 
 const PLAN: &str = "run.json";
 const PASSED: &str = "passed";
@@ -33,13 +33,13 @@ pub struct Attempt<'a> {
 impl Run {
     pub fn start(dir: PathBuf, seed: u64, steps: &[Step]) -> Result<Run> {
         let names = Vec::from_iter(steps.iter().map(|step| step.name));
-        save(&dir.join(PLAN), &json!({ "seed": seed, "steps": names }))?;
+        save_json(&dir.join(PLAN), &json!({ "seed": seed, "steps": names }))?;
         Run::load(dir)
     }
 
     pub fn load(dir: PathBuf) -> Result<Run> {
         let path = dir.join(PLAN);
-        let plan = read(&path)?;
+        let plan = read_json(&path)?;
         let (seed, names) = (plan["seed"].as_u64().zip(plan["steps"].as_array()))
             .with_context(|| format!("{} has no seed or no steps", path.display()))?;
         let mut steps = steps::all();
@@ -118,14 +118,14 @@ impl Run {
         };
         let (seconds, failures) = (begin.elapsed().as_secs(), failures + u64::from(result == FAILED));
         let saved = json!({ "result": result, "seconds": seconds, "commit": commit.trim(), "note": note, "failures": failures });
-        save(&self.file(step, "json"), &saved)?;
+        save_json(&self.file(step, "json"), &saved)?;
         // Closing it is not enough if the step has left a daemon.
         Ok(lock.unlock()?)
     }
 
     /// Returns null if the step has never ended.
     fn result(&self, step: Step) -> Value {
-        read(&self.file(step, "json")).unwrap_or_default()
+        read_json(&self.file(step, "json")).unwrap_or_default()
     }
 
     fn file(&self, step: Step, extension: &str) -> PathBuf {
@@ -150,20 +150,9 @@ impl Run {
     }
 }
 
-fn read(path: &Path) -> Result<Value> {
-    let text = fs::read(path).with_context(|| format!("read {}", path.display()))?;
-    serde_json::from_slice(&text).with_context(|| format!("parse {}", path.display()))
-}
-
-/// A kill or a full disk leaves the previous contents.
-fn save(path: &Path, value: &Value) -> Result<()> {
-    let next = path.with_extension("new");
-    let saved = fs::write(&next, value.to_string()).and_then(|()| fs::rename(&next, path));
-    saved.with_context(|| format!("write {}", path.display()))
-}
-
 #[cfg(test)]
 mod tests {
+    use std::fs;
     use std::sync::mpsc;
 
     use super::*;
@@ -227,7 +216,7 @@ mod tests {
     #[test]
     fn a_run_with_an_unknown_step_cannot_resume() {
         let dir = tempfile::tempdir().unwrap();
-        save(&dir.path().join(PLAN), &json!({ "seed": 7, "steps": ["check", "renamed"] })).unwrap();
+        save_json(&dir.path().join(PLAN), &json!({ "seed": 7, "steps": ["check", "renamed"] })).unwrap();
         assert!(Run::load(dir.path().into()).is_err());
     }
 

@@ -380,8 +380,7 @@ fn rust_tests(report: &mut Report, selection: &[String], filter: &[String]) {
         workspace::configure(test.args(["nextest", "run", "--tests"]));
         if std::env::var_os("NEXTEST_TEST_THREADS").is_none() {
             // Two slots per core, because most tests wait for other processes. CPU-bound tests take both.
-            let cores = std::thread::available_parallelism().map_or(1, usize::from);
-            test.arg(format!("--test-threads={}", 2 * cores));
+            test.arg(format!("--test-threads={}", 2 * system::cores()));
         }
     }
     test.arg("--locked").args(selection).arg("--").args(filter);
