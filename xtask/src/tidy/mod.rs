@@ -5,6 +5,7 @@
 
 mod crates;
 mod docs;
+mod gates;
 mod source;
 
 use std::path::Path;
@@ -91,7 +92,7 @@ pub fn check() -> Result<bool> {
 }
 
 fn rules() -> Vec<Rule> {
-    [source::rules(), crates::rules(), docs::rules()]
+    [source::rules(), gates::rules(), crates::rules(), docs::rules()]
         .into_iter()
         .flatten()
         .collect()

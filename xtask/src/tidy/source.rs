@@ -344,7 +344,7 @@ fn glossary(file: &File) -> Vec<Fault> {
 }
 
 /// Returns whether the file is production code.
-fn ships(file: &File) -> bool {
+pub fn ships(file: &File) -> bool {
     let test = file.path.contains("/tests/") || file.path.ends_with("tests.rs") || file.path.contains("/examples/");
     file.is_rust()
         && (file.path.starts_with("crates/") || file.path.starts_with("services/"))
@@ -369,12 +369,12 @@ fn uses(file: &File, names: &[&str]) -> Vec<Fault> {
 }
 
 /// Returns the lines before the unit tests, which are at the end of a file.
-fn shipped_lines(file: &File) -> impl Iterator<Item = (usize, &str)> {
+pub fn shipped_lines(file: &File) -> impl Iterator<Item = (usize, &str)> {
     file.lines()
         .take_while(|(_, line)| !line.starts_with("mod tests {") && !line.starts_with("pub mod tests {"))
 }
 
-fn is_comment(line: &str) -> bool {
+pub fn is_comment(line: &str) -> bool {
     line.trim_start().starts_with("//")
 }
 
