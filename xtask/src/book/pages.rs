@@ -14,7 +14,6 @@ pub type Texts = BTreeMap<String, String>;
 pub const FRONT_PAGE: &str = "README.md";
 pub const MANUAL: &str = "docs/";
 pub const SOURCES: &str = "source/";
-const POINTER_TITLE: &str = "# This page has moved";
 
 #[derive(Default)]
 pub struct Site {
@@ -24,7 +23,7 @@ pub struct Site {
 }
 
 pub fn collect(checkout: &Texts) -> Site {
-    let is_page = |path: &str| path.ends_with(".md") && checkout.get(path).is_some_and(|text| !text.starts_with(POINTER_TITLE));
+    let is_page = |path: &str| path.ends_with(".md") && checkout.contains_key(path);
     let roots = checkout.keys().filter(|path| *path == FRONT_PAGE || path.starts_with(MANUAL));
     let mut pending: Vec<String> = roots.filter(|path| is_page(path)).cloned().collect();
     let mut site = Site::default();
@@ -98,7 +97,6 @@ pub mod tests {
                 "[c](../../C.md#x) [d](../../d/) [e](e.yml) ![f](f.png) [g](https://example.com/d)\n",
             ),
             ("DOCS/a/e.yml", ""),
-            ("DOCS/old.md", POINTER_TITLE),
             ("C.md", "[h](.ci/h.rs)\n```cpp no-run: a reason\n[](int i) {}\n```\n"),
             (".ci/h.rs", "/// ```\n"),
             ("d/j.py", "pass\n"),

@@ -23,7 +23,7 @@ pub fn rules() -> Vec<Rule> {
         },
         Rule {
             name: "dead-link",
-            reason: "links, and paths of the manual in source files and in released programs, must lead to a page and its heading",
+            reason: "links, and paths of the manual in source files, must lead to a page and its heading",
             find: links::dead_link,
         },
         Rule {

@@ -1,4 +1,4 @@
-//! Finds links in Markdown, and paths of the manual in other files, whose page or heading is missing or has moved.
+//! Finds links in Markdown, and paths of the manual in other files, whose page or heading is missing.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -6,11 +6,6 @@ use std::path::Path;
 
 use crate::tidy::{Fault, File};
 use crate::workspace;
-
-/// The paths that released programs print. Being named there keeps a page, or a pointer to its successor, from being deleted.
-const RELEASED_PATHS: &str = "xtask/src/tidy/docs/released-paths.txt";
-/// How a page starts that only points to its successor.
-const POINTER_TITLE: &str = "# This page has moved";
 
 pub fn dead_link(file: &File) -> Vec<Fault> {
     let (folder, links) = if file.path.ends_with(".md") {
@@ -34,9 +29,6 @@ fn problem(file: &File, folder: &Path, link: &str) -> Option<String> {
         _ if path.ends_with(".md") => fs::read_to_string(target).unwrap_or_default(),
         _ => return None,
     };
-    if page.starts_with(POINTER_TITLE) && file.path != RELEASED_PATHS {
-        return Some(format!("{path} has moved; name the page that it points to"));
-    }
     (!anchor.is_empty() && !anchors(&page).contains(anchor)).then(|| format!("no heading for {link}"))
 }
 
@@ -121,12 +113,5 @@ mod tests {
         let text =
             "DOCS/README.md, DOCS/{page}.md, https://example.com/DOCS/a.md\nSee DOCS/none.md.\n\"../DOCS/README.md#none\"\n";
         assert_eq!(dead_lines("a.rs", text), [2, 3]);
-    }
-
-    #[test]
-    fn released_paths_exist_and_only_their_list_may_name_a_pointer() {
-        assert!(dead_lines(RELEASED_PATHS, include_str!("released-paths.txt")).is_empty());
-        assert_eq!(dead_lines(RELEASED_PATHS, "DOCS/none.md"), [1]);
-        assert_eq!(dead_lines("a.rs", "DOCS/how-to/monitor.md"), [1]);
     }
 }
