@@ -19,6 +19,7 @@ mod gallery;
 mod glibc;
 mod lint;
 mod loom;
+mod markdown;
 mod needs;
 mod new_machine;
 mod nightly;

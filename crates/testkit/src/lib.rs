@@ -4,6 +4,7 @@
 mod alone;
 mod capability;
 mod cores;
+#[cfg(feature = "layers")]
 mod layers;
 mod playground;
 mod ports;
@@ -15,6 +16,7 @@ mod wait;
 pub use alone::{passed_alone, rerun_alone};
 pub use capability::Capability;
 pub use cores::reserve_core;
+#[cfg(feature = "layers")]
 pub use layers::assert_layers;
 pub use playground::Playground;
 pub use ports::free_port;

@@ -1,23 +1,11 @@
-//! Finds the relative links of a Markdown page.
+//! Resolves the relative links of a page to paths in the checkout.
 
-use std::ops::Range;
+use crate::markdown::{self, Link};
 
-pub struct Link {
-    /// The path of the target from the root of the checkout.
-    pub target: String,
-    /// The bytes of the text that name the target, without an anchor.
-    pub span: Range<usize>,
-}
-
-/// Returns the links in `text`, which is a part of `page`. Code can look like a link, so a target need not exist.
-pub fn find(page: &str, text: &str) -> Vec<Link> {
-    let link = |(at, _): (usize, &str)| {
-        let start = at + "](".len();
-        let span = start..start + text[start..].find([')', '#'])?;
-        let target = resolve(page, &text[span.clone()])?;
-        Some(Link { target, span })
-    };
-    text.match_indices("](").filter_map(link).collect()
+/// Returns the links in `text`, which is a part of `page`, each with the path of its target from the root of the checkout.
+pub fn find(page: &str, text: &str) -> Vec<(Link, String)> {
+    let with_target = |link: Link| resolve(page, &link.path).map(|target| (link, target));
+    markdown::links(text).into_iter().filter_map(with_target).collect()
 }
 
 /// Returns the link from `page` to `target`.
@@ -26,7 +14,7 @@ pub fn relative(page: &str, target: &str) -> String {
 }
 
 fn resolve(page: &str, link: &str) -> Option<String> {
-    if link.is_empty() || link.contains(':') {
+    if link.is_empty() {
         return None;
     }
     let mut parts: Vec<&str> = page.split('/').collect();

@@ -48,7 +48,8 @@ pub fn summary(pages: &Texts) -> String {
             summary.text += &format!("[{}]({page})\n", summary.title(&page));
         }
     }
-    for line in parts.lines() {
+    let mut entries = links::find(CONTENTS, parts).into_iter().peekable();
+    for (number, line) in (1..).zip(parts.lines()) {
         if let Some(part) = line.strip_prefix("## ") {
             summary.start_part(part);
         } else if let Some(group) = line
@@ -57,7 +58,9 @@ pub fn summary(pages: &Texts) -> String {
         {
             summary.start_group(group);
         }
-        targets(CONTENTS, line).iter().for_each(|page| summary.add(page));
+        while let Some((_, page)) = entries.next_if(|(link, _)| link.line(parts) == number) {
+            summary.add(&page);
+        }
     }
     summary.start_part("Appendix");
     let (sources, others): (Vec<_>, Vec<_>) = pages.keys().partition(|page| page.starts_with(SOURCES));
@@ -113,7 +116,7 @@ impl<'a> Summary<'a> {
 }
 
 fn targets(page: &str, text: &str) -> Vec<String> {
-    links::find(page, text).into_iter().map(|link| link.target).collect()
+    links::find(page, text).into_iter().map(|(_, target)| target).collect()
 }
 
 #[cfg(test)]

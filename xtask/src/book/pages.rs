@@ -33,16 +33,15 @@ pub fn collect(checkout: &Texts) -> Site {
         }
         let mut text = checkout[&page].clone();
         // From the end, so that a replacement moves none of the remaining links.
-        for link in links::find(&page, &text).into_iter().rev() {
-            let target = link.target;
+        for (link, target) in links::find(&page, &text).into_iter().rev() {
             if is_page(&target) {
                 pending.push(target);
             } else if target.ends_with(".png") || (target.starts_with(MANUAL) && checkout.contains_key(&target)) {
                 site.assets.insert(target);
-            } else if let Some(listing) = listing(checkout, &target) {
+            } else if let Some((span, listing)) = link.path_span.zip(listing(checkout, &target)) {
                 // Web servers often hide the names that start with a dot.
                 let path = format!("{SOURCES}{}.md", target.trim_start_matches('.'));
-                text.replace_range(link.span, &links::relative(&page, &path));
+                text.replace_range(span, &links::relative(&page, &path));
                 site.pages.insert(path, listing);
             }
         }

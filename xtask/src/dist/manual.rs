@@ -7,7 +7,7 @@ use anyhow::Result;
 
 use super::{VERSION, copy, files_below, read, write};
 use crate::stage::{self, Outcome};
-use crate::{repository, tools, workspace};
+use crate::{markdown, repository, tools, workspace};
 
 const PAGES: [&str; 7] = [
     "docs",
@@ -51,38 +51,28 @@ pub fn check_links(dir: &Path) -> Result<Outcome> {
 
 /// Replaces each link for whose target `left_out` returns a path in the checkout. It then leads to the release's tag in the
 /// repository at `url`, or else becomes text with that path.
-fn replace_links(markdown: &str, url: Option<&str>, left_out: impl Fn(&str) -> Option<String>) -> String {
-    let mut pieces = markdown.split("](");
-    let mut result = pieces.next().unwrap_or_default().to_owned();
-    for piece in pieces {
-        let link = || {
-            let (target, rest) = piece.split_once(')')?;
-            let (file, anchor) = target.split_at(target.find('#').unwrap_or(target.len()));
-            Some((label_start(&result)?, left_out(file)?, anchor, rest))
+fn replace_links(page: &str, url: Option<&str>, left_out: impl Fn(&str) -> Option<String>) -> String {
+    let mut edits = Vec::new();
+    for link in markdown::links(page) {
+        let Some((span, path)) = link.path_span.zip(left_out(&link.path)) else {
+            continue;
         };
-        match (link(), url) {
-            (None, _) => result += &format!("]({piece}"),
-            (Some((_, path, anchor, rest)), Some(url)) => result += &format!("]({url}/blob/v{VERSION}/{path}{anchor}){rest}"),
-            (Some((start, path, _, rest)), None) => {
-                result.remove(start);
-                if !result[start..].contains(&path) {
-                    result += &format!(" (`{path}` in the source)");
-                }
-                result += rest;
-            }
+        if let Some(url) = url {
+            edits.push((span, format!("{url}/blob/v{VERSION}/{path}")));
+            continue;
         }
+        let (start, end) = (link.span.start, span.start - "](".len());
+        let label = page[start..end].split_once('[').map_or("", |(_, label)| label);
+        let note = (!label.contains(&path)).then(|| format!(" (`{path}` in the source)"));
+        edits.push((start..end - label.len(), String::new()));
+        edits.push((end..link.span.end, note.unwrap_or_default()));
+    }
+    edits.sort_by_key(|(span, _)| span.start);
+    let mut result = page.to_owned();
+    for (span, text) in edits.into_iter().rev() {
+        result.replace_range(span, &text);
     }
     result
-}
-
-/// Returns the position of the last `[` that is not closed.
-fn label_start(text: &str) -> Option<usize> {
-    let mut depth = 0;
-    let is_open = |(_, bracket): &(usize, &str)| {
-        depth += if *bracket == "]" { 1 } else { -1 };
-        depth < 0
-    };
-    text.rmatch_indices(['[', ']']).find(is_open).map(|(at, _)| at)
 }
 
 #[cfg(test)]

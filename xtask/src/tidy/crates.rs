@@ -102,7 +102,8 @@ fn one_version(file: &File) -> Vec<Fault> {
         return vec![];
     }
     dependencies(file, &["dependencies", "dev-dependencies", "build-dependencies"])
-        .filter(|(_, _, entry)| !entry.contains("workspace = true"))
+        // An entry with a path has no version.
+        .filter(|(_, _, entry)| !entry.contains("workspace = true") && !entry.contains("path = "))
         .map(|(line, used, _)| Fault {
             line,
             what: format!("`{used}` does not take its version from the workspace"),

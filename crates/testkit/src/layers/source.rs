@@ -1,5 +1,9 @@
 //! Reads a crate's module tree and the paths that each module names. The source must compile, and must not use `#[path]`.
 
+use proc_macro2::{TokenStream, TokenTree};
+use syn::visit::{self, Visit};
+use syn::{Attribute, Item, UseTree};
+
 /// A path, split at `::`. It starts with `crate` or with the name of another crate.
 pub(super) type Segments = Vec<String>;
 
@@ -20,87 +24,153 @@ pub(super) struct Module {
     pub uses: Vec<Segments>,
 }
 
-/// Returns the modules that `lib.rs` reaches.
-pub(super) fn parse_crate(read: Read<'_>) -> Vec<Module> {
-    let mut modules = Vec::new();
-    let text = read("lib.rs").expect("the crate has a src/lib.rs");
-    parse_module(read, vec!["crate".into()], "lib.rs", &tokens(&text), &mut modules);
-    modules
+/// Collects one module, and the modules below it.
+struct Reader<'a> {
+    read: Read<'a>,
+    module: Module,
+    below: Vec<Module>,
 }
 
-fn parse_module(read: Read<'_>, path: Segments, file: &str, mut rest: &[&str], modules: &mut Vec<Module>) {
-    let mut module = Module {
+/// Returns the modules that `lib.rs` reaches.
+pub(super) fn parse_crate(read: Read<'_>) -> Vec<Module> {
+    let text = read("lib.rs").expect("the crate has a src/lib.rs");
+    parse_module(read, vec!["crate".into()], "lib.rs", &parse_file("lib.rs", &text))
+}
+
+fn parse_file(file: &str, text: &str) -> Vec<Item> {
+    syn::parse_file(text)
+        .unwrap_or_else(|error| panic!("parse {file}: {error}"))
+        .items
+}
+
+fn parse_module(read: Read<'_>, path: Segments, file: &str, items: &[Item]) -> Vec<Module> {
+    let module = Module {
         path,
         file: file.into(),
         ..Module::default()
     };
-    while !rest.is_empty() {
-        let mut leaves = Vec::new();
-        let taken = match rest {
-            ["#", "[", "cfg", "(", "test", ")", "]", item @ ..] => 7 + item_len(item),
-            ["pub", "(", "crate" | "super" | "in", ..] => 1 + group_len(&rest[1..]),
-            ["mod", name, body @ ..] => {
-                let path = [module.path.as_slice(), &[(*name).into()]].concat();
-                if body[0] == "{" {
-                    parse_module(read, path, file, &body[1..group_len(body) - 1], modules);
-                } else {
-                    let stem = path[1..].join("/");
-                    let files = [format!("{stem}.rs"), format!("{stem}/mod.rs")];
-                    let found = files.iter().find_map(|file| Some((file, read(file)?)));
-                    let (file, text) = found.unwrap_or_else(|| panic!("neither of {files:?} exists"));
-                    parse_module(read, path, file, &tokens(&text), modules);
-                }
-                module.children.push((*name).into());
-                2 + item_len(body)
-            }
-            ["use", tree @ ..] if tree[0] != "<" => {
-                let taken = parse_tree(tree, Vec::new(), &mut leaves);
-                module.imports.append(&mut leaves);
-                1 + taken
-            }
-            ["struct" | "enum" | "trait" | "type" | "fn" | "const" | "static", name, ..] => {
-                module.items.push((*name).into());
-                // The name is read again, because it is another keyword in `const fn`.
-                1
-            }
-            [word, ..] if is_word(word) => parse_tree(rest, Vec::new(), &mut leaves),
-            _ => 1,
-        };
-        module.uses.extend(leaves.into_iter().map(|(_, path)| path));
-        rest = &rest[taken..];
-    }
-    modules.push(with_absolute_paths(module));
+    let below = Vec::new();
+    let mut reader = Reader { read, module, below };
+    items.iter().for_each(|item| reader.visit_item(item));
+    reader.below.push(with_absolute_paths(reader.module));
+    reader.below
 }
 
-/// Appends each leaf of a path or a `use` tree, with the name that it binds. Returns the number of tokens read.
-fn parse_tree(tokens: &[&str], mut path: Segments, leaves: &mut Vec<(String, Segments)>) -> usize {
-    match tokens {
-        ["{", ..] => {
-            let mut at = 1;
-            while tokens[at] != "}" {
-                at += parse_tree(&tokens[at..], path.clone(), leaves);
-                at += usize::from(tokens[at] == ",");
+/// Overrides each method so that it passes over a node with `#[cfg(test)]`, and records the name that any other defines.
+macro_rules! unless_test {
+    ($($method:ident($node:ident $(, $($name:ident).+)?);)*) => {$(
+        fn $method(&mut self, node: &syn::$node) {
+            if !is_test(&node.attrs) {
+                $(self.module.items.push(node$(.$name)+.to_string());)?
+                visit::$method(self, node);
             }
-            at + 1
         }
-        ["::", rest @ ..] => 1 + parse_tree(rest, vec![String::new()], leaves),
-        [word, rest @ ..] if is_word(word) => {
-            if *word != "self" || path.is_empty() {
-                path.push((*word).into());
-            }
-            let (name, taken) = match rest {
-                ["::", next, ..] if *next != "<" => return 2 + parse_tree(&rest[1..], path, leaves),
-                ["as", name, ..] if is_word(name) && !matches!(*name, "crate" | "super") => ((*name).into(), 3),
-                _ => (path[path.len() - 1].clone(), 1),
-            };
-            leaves.push((name, path));
-            taken
+    )*};
+}
+
+impl Visit<'_> for Reader<'_> {
+    unless_test! {
+        visit_item_const(ItemConst, ident);
+        visit_item_enum(ItemEnum, ident);
+        visit_item_fn(ItemFn, sig.ident);
+        visit_item_static(ItemStatic, ident);
+        visit_item_struct(ItemStruct, ident);
+        visit_item_trait(ItemTrait, ident);
+        visit_item_type(ItemType, ident);
+        visit_item_impl(ItemImpl);
+        visit_item_macro(ItemMacro);
+        visit_impl_item_fn(ImplItemFn);
+        visit_field(Field);
+    }
+
+    fn visit_item_mod(&mut self, item: &syn::ItemMod) {
+        if is_test(&item.attrs) {
+            return;
         }
-        _ => {
-            leaves.push(("*".into(), path));
-            1
+        let path = [self.module.path.as_slice(), &[item.ident.to_string()]].concat();
+        self.module.children.push(item.ident.to_string());
+        self.below.extend(if let Some((_, items)) = &item.content {
+            parse_module(self.read, path, &self.module.file, items)
+        } else {
+            let stem = path[1..].join("/");
+            let files = [format!("{stem}.rs"), format!("{stem}/mod.rs")];
+            let found = files.iter().find_map(|file| Some((file, (self.read)(file)?)));
+            let (file, text) = found.unwrap_or_else(|| panic!("neither of {files:?} exists"));
+            parse_module(self.read, path, file, &parse_file(file, &text))
+        });
+    }
+
+    fn visit_item_use(&mut self, item: &syn::ItemUse) {
+        if !is_test(&item.attrs) {
+            self.import(&Vec::from_iter(item.leading_colon.map(|_| String::new())), &item.tree);
         }
     }
+
+    /// `pub(super)` uses nothing.
+    fn visit_visibility(&mut self, _: &syn::Visibility) {}
+
+    fn visit_path(&mut self, path: &syn::Path) {
+        if path.leading_colon.is_none() {
+            let names = path.segments.iter().map(|segment| segment.ident.to_string());
+            self.module.uses.push(names.collect());
+        }
+        visit::visit_path(self, path);
+    }
+
+    fn visit_token_stream(&mut self, tokens: &TokenStream) {
+        self.scan(&[], tokens.clone());
+    }
+}
+
+impl Reader<'_> {
+    fn import(&mut self, prefix: &[String], tree: &UseTree) {
+        let with = |name: &syn::Ident| match prefix {
+            [_, ..] if name == "self" => prefix.to_vec(),
+            _ => [prefix, &[name.to_string()]].concat(),
+        };
+        match tree {
+            UseTree::Path(path) => self.import(&with(&path.ident), &path.tree),
+            UseTree::Group(group) => group.items.iter().for_each(|tree| self.import(prefix, tree)),
+            UseTree::Glob(_) => self.module.imports.push(("*".into(), prefix.to_vec())),
+            UseTree::Rename(leaf) => self.module.imports.push((leaf.rename.to_string(), with(&leaf.ident))),
+            UseTree::Name(leaf) => {
+                let path = with(&leaf.ident);
+                self.module.imports.push((path[path.len() - 1].clone(), path));
+            }
+        }
+    }
+
+    /// Records the paths in the arguments of a macro or an attribute, which have no fixed syntax. A string can be one too, as in
+    /// `#[serde(with = "crate::hex")]`.
+    fn scan(&mut self, prefix: &[String], tokens: TokenStream) {
+        let (mut path, mut colons, mut previous) = (Segments::new(), 0, String::new());
+        for token in tokens {
+            let text = if let TokenTree::Group(_) = token {
+                String::new()
+            } else {
+                token.to_string()
+            };
+            if text != ":" && (colons != 2 || path.is_empty()) {
+                self.module.uses.extend((path.len() > prefix.len()).then_some(path));
+                path = prefix.to_vec();
+            }
+            match token {
+                TokenTree::Ident(_) => path.push(text.clone()),
+                TokenTree::Group(group) if previous != "pub" => self.scan(&std::mem::take(&mut path), group.stream()),
+                _ if text.starts_with("\"crate::") || text.starts_with("\"super::") => {
+                    self.scan(&[], text.trim_matches('"').parse().unwrap_or_default());
+                }
+                _ => {}
+            }
+            (colons, previous) = (if text == ":" { colons + 1 } else { 0 }, text);
+        }
+        self.module.uses.extend((path.len() > prefix.len()).then_some(path));
+    }
+}
+
+fn is_test(attributes: &[Attribute]) -> bool {
+    let mut lists = attributes.iter().filter_map(|attribute| attribute.meta.require_list().ok());
+    lists.any(|list| list.path.is_ident("cfg") && list.tokens.to_string() == "test")
 }
 
 /// Makes the paths of `module` absolute, and drops the words of its code that name neither a module nor an import.
@@ -128,92 +198,4 @@ fn with_absolute_paths(mut module: Module) -> Module {
     let paths = module.uses.iter().filter(|path| **path != ["self"]);
     module.uses = paths.filter_map(|path| absolute(path).or_else(|| imported(path))).collect();
     module
-}
-
-/// Returns the number of tokens in the item, field or statement that `tokens` starts with.
-fn item_len(tokens: &[&str]) -> usize {
-    let mut at = 0;
-    loop {
-        match tokens.get(at).copied() {
-            None | Some("}" | ")" | "]") => return at,
-            Some(";" | ",") => return at + 1,
-            Some("{") => return at + group_len(&tokens[at..]),
-            Some("(" | "[") => at += group_len(&tokens[at..]),
-            Some(_) => at += 1,
-        }
-    }
-}
-
-/// Returns the number of tokens up to and including the bracket that closes the first one.
-fn group_len(tokens: &[&str]) -> usize {
-    let mut depth = 0;
-    let close = tokens.iter().position(|token| {
-        depth += i32::from(matches!(*token, "{" | "(" | "[")) - i32::from(matches!(*token, "}" | ")" | "]"));
-        depth == 0
-    });
-    close.expect("brackets are balanced") + 1
-}
-
-fn is_word(token: &str) -> bool {
-    token.starts_with(is_word_char)
-}
-
-fn is_word_char(c: char) -> bool {
-    c.is_alphanumeric() || c == '_'
-}
-
-/// Splits source into words, `::` and single characters. Comments and literals are dropped, except for a string that holds a path,
-/// as in `#[serde(with = "crate::hex")]`.
-fn tokens(mut text: &str) -> Vec<&str> {
-    let mut found = Vec::new();
-    while let Some(first) = text.chars().next() {
-        let len = if first.is_whitespace() {
-            first.len_utf8()
-        } else if let Some(len) = comment_len(text).or_else(|| literal_len(text)) {
-            if text.starts_with("\"crate::") || text.starts_with("\"super::") {
-                let path = text[1..].split(|c| !is_word_char(c) && c != ':').next();
-                found.extend(path.into_iter().flat_map(tokens));
-            }
-            len
-        } else {
-            let len = match first {
-                ':' if text.starts_with("::") => 2,
-                _ if is_word_char(first) => text.find(|c| !is_word_char(c)).unwrap_or(text.len()),
-                _ => first.len_utf8(),
-            };
-            found.push(&text[..len]);
-            len
-        };
-        text = &text[len..];
-    }
-    found
-}
-
-fn comment_len(text: &str) -> Option<usize> {
-    if text.starts_with("//") {
-        return Some(text.find('\n').unwrap_or(text.len()));
-    }
-    text.strip_prefix("/*")?.find("*/").map(|end| end + 4)
-}
-
-/// Returns the length of the string or character literal that `text` starts with. A lifetime is not a literal.
-fn literal_len(text: &str) -> Option<usize> {
-    if let Some(raw) = ["r", "br", "cr"].iter().find_map(|prefix| text.strip_prefix(prefix)) {
-        let hashes = &raw[..raw.len() - raw.trim_start_matches('#').len()];
-        let body = raw[hashes.len()..].strip_prefix('"')?;
-        return Some(text.len() - body.len() + body.find(&format!("\"{hashes}"))? + 1 + hashes.len());
-    }
-    let mut chars = text.char_indices();
-    let (_, quote) = chars.next().filter(|(_, c)| matches!(c, '"' | '\''))?;
-    if quote == '\'' && !text[1..].starts_with('\\') && text.chars().nth(2) != Some('\'') {
-        return None;
-    }
-    while let Some((at, c)) = chars.next() {
-        if c == quote {
-            return Some(at + 1);
-        } else if c == '\\' {
-            chars.next();
-        }
-    }
-    None
 }

@@ -27,6 +27,8 @@ fn every_spelling_of_an_upward_path_is_found() {
         "fn f(_: super::Renamed) {}",
         "fn f() { p as crate::Thing; }",
         "macro_rules! m { () => { $crate::high::run() } }",
+        "fn f() { select! { a = g(x::y, crate::high::run::<u8>()) => {} } }",
+        "m! { use crate::{Id, high::Thing}; }",
         "#[serde(with = \"crate::high\")] struct S;",
         "fn f<'a>(_: &'a str) { g('\"', '\\'', \"//\\\"\", r#\"\"\"#); crate::high::run() }",
         "#[cfg(test)] mod tests { fn f() {} } use crate::high;",
@@ -43,6 +45,7 @@ fn comments_tests_and_other_crates_are_not_edges() {
         "/// See [`crate::high`].\n/* crate::high */ const A: &str = \"see crate::high\";",
         "#[cfg(test)] mod tests; #[cfg(test)] mod more { use crate::high; } #[cfg(test)] use crate::{high, Thing};",
         "use crate::{Debug, Id}; use other::high; pub(crate) fn f(&self) { high::run() }",
+        "m! { pub(crate) struct S { high: crate::Id } } impl S { #[cfg(test)] fn f<A, B>(_: crate::Thing) {} }",
         "mod high { use super::*; } mod inner { pub(super) use super::high; }",
     ] {
         assert_eq!(check_low(low), [""; 0], "{low}");
