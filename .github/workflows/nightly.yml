@@ -1,4 +1,4 @@
-# The whole run exceeds the six hours of a hosted job, so each group of its steps gets a job. xtask lists the groups.
+# The whole run exceeds the six hours and the disk of a hosted job, so each group of its steps gets a job. xtask lists the groups.
 name: Nightly
 
 on:
@@ -34,7 +34,8 @@ jobs:
         group: ${{ fromJSON(needs.plan.outputs.groups) }}
     uses: ./.github/workflows/run.yml
     with:
-      command: cargo xtask nightly ${{ matrix.group }}
+      # The data of `scale/large` alone needs 20 GiB.
+      command: cargo xtask nightly ${{ matrix.group }} --skip scale/large
       artifact: logs-${{ matrix.group }}
       files: |
         target/nightly

@@ -51,7 +51,10 @@ jobs:
         timeout-minutes: 345
         env:
           COMMAND: ${{ inputs.command }}
-        run: bash -c "$COMMAND"
+          # This machine reaches the advisory database, so nothing may be skipped.
+          FERRITE_EXPECTED_SKIPS: ""
+          PIP_NO_CACHE_DIR: "1"
+        run: .ci/disk-budget bash -c "$COMMAND"
       - if: ${{ !cancelled() && inputs.artifact != '' }}
         uses: actions/upload-artifact@v5
         with:

@@ -19,6 +19,8 @@ pub const MINIMUM_VERSIONS: &[(&str, &str, &str)] = &[
 pub const VENV: Need = ("python3 -m venv", "python3-venv");
 pub const ETCD: Need = ("etcd", "etcd-server");
 pub const ROCKSDB: Need = ("ldb", "rocksdb-tools");
+/// Builds the feature `rocksdb`. The path of libclang has a version, and its package has no other file.
+pub const ROCKSDB_FEATURE: &[Need] = &[CXX, ("/usr/share/doc/libclang-dev/copyright", "libclang-dev")];
 pub const HEIF: Need = ("heif-enc", "libheif-examples");
 /// Newer distributions ship libheif's codecs separately. On older ones, this apt pattern matches nothing.
 pub const HEIF_PLUGINS: &str = "?name(^libheif-plugin-libde265$)|?name(^libheif-plugin-x265$)";

@@ -89,7 +89,14 @@ mod tests {
     #[test]
     fn every_campaign_has_a_step() {
         for campaign in Cli::command().find_subcommand("cluster").unwrap().get_subcommands() {
-            select(&[format!("cluster/{}", campaign.get_name())], &[]).unwrap();
+            let runs_it = |step: &Step| {
+                step.command(7)
+                    .get_args()
+                    .skip(1)
+                    .take(2)
+                    .eq(["cluster", campaign.get_name()])
+            };
+            assert!(all().iter().any(runs_it), "{}", campaign.get_name());
         }
     }
 

@@ -50,9 +50,8 @@ pub fn build(arguments: &[impl AsRef<str>]) -> Result<Vec<Binary>> {
     Ok(binaries)
 }
 
-/// Builds like [`build`], and returns the tests of all binaries.
-pub fn tests(arguments: &[impl AsRef<str>]) -> Result<Vec<Test>> {
-    let lists: Result<Vec<_>> = build(arguments)?.iter().map(Binary::tests).collect();
+pub fn tests(binaries: &[Binary]) -> Result<Vec<Test>> {
+    let lists: Result<Vec<_>> = binaries.iter().map(Binary::tests).collect();
     Ok(lists?.into_iter().flatten().collect())
 }
 

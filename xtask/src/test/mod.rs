@@ -15,7 +15,7 @@ use std::process::Command;
 use anyhow::{Result, ensure};
 use clap::ValueEnum;
 
-use self::binary::Test;
+use self::binary::{Binary, Test};
 use self::prerequisites::Available;
 use crate::packages::{self, Package};
 use crate::scope::Scope;
@@ -156,7 +156,7 @@ pub fn run(args: &Args) -> Result<bool> {
     match args {
         Args { database: true, .. } => {
             let mut test = workspace::cargo(&["test", "--locked", "--no-fail-fast", "--quiet", "--"]);
-            report.command("cargo test", test.args(slow_tests(scope, &[""; 0])?));
+            report.command("cargo test", test.args(slow_tests(scope, &binary::build(&[""; 0])?)?));
         }
         Args { quick: true, .. } => quick(&mut report, scope, args.since.as_deref())?,
         Args { build: true, .. } => drop(build(&mut report, scope, &parts, &["--tests"])?),
@@ -193,11 +193,12 @@ fn build(report: &mut Report, scope: &Scope, parts: &[Part], targets: &[&str]) -
         let mut build = workspace::cargo(&["build", "--locked", "--lib", "--bins"]);
         if scope.is_ci {
             // CI's pages start no example. Without any test or example, cargo would resolve other features, and compile crates again.
-            build.arg("--tests");
+            // The suites are enough for that, and `.ci/run` has deleted the database's unit tests.
+            build.arg("--test=suite");
         } else {
-            build.arg("--examples").args(targets);
+            build.arg("--examples");
         }
-        report.command("build", build.args(available.workspace()));
+        report.command("build", build.args(targets).args(available.workspace()));
     }
     Ok(available)
 }
@@ -208,14 +209,12 @@ fn beyond_cargo_test(report: &mut Report, scope: &Scope, parts: &[Part]) -> Resu
         return Ok(());
     }
     let selection = available.beyond_default(&packages::all()?);
-    let has_rust = parts.contains(&Part::Rust);
-    let rust_filter = has_rust.then(|| slow_tests(scope, &selection)).transpose()?;
     // In reverse, so that the simulations, for which nothing waits, come last.
     let background = parts.iter().rev().flat_map(|part| background_of(*part, scope)).collect();
     report.with_background(background, |report| {
         // These already fill the machine, and some depend on election timeouts.
-        if let Some(filter) = &rust_filter {
-            rust_tests(report, &selection, filter);
+        if parts.contains(&Part::Rust) {
+            rust_tests(report, scope, &selection, &[]);
         }
         let waiting = parts.iter().filter_map(|part| waiting_stage_of(*part, report)).collect();
         report.beside(waiting, |report| {
@@ -256,19 +255,19 @@ fn external_tests(scope: &Scope) -> Result<Command> {
     let mut test = workspace::cargo(&["test", "--locked", "--quiet", "--no-fail-fast", "--test=suite"]);
     test.args(["--", "--ignored", binary::EXTERNAL]);
     if scope.is_ci {
-        let mut tests = binary::tests(&["--test=suite"])?;
+        let mut tests = binary::tests(&binary::build(&["--test=suite"])?)?;
         tests.retain(|test| test.name.starts_with(binary::EXTERNAL));
         test.args(binary::skips(&tests, Test::is_slow)?);
     }
     Ok(test)
 }
 
-/// Returns the arguments with which a test harness adds the slow tests of `scope`. `selection` has arguments of `cargo test`.
-fn slow_tests(scope: &Scope, selection: &[impl AsRef<str>]) -> Result<Vec<String>> {
+/// Returns the arguments with which a test harness adds the slow tests of `scope`.
+fn slow_tests(scope: &Scope, binaries: &[Binary]) -> Result<Vec<String>> {
     if scope.is_ci {
         return Ok(Vec::new());
     }
-    binary::with_slow(&binary::tests(selection)?)
+    binary::with_slow(&binary::tests(binaries)?)
 }
 
 /// Returns the stage of a part that mostly waits for timers. It runs beside the others, at their priority.
@@ -313,10 +312,7 @@ fn quick(report: &mut Report, scope: &Scope, since: Option<&str>) -> Result<()> 
         eprintln!("no crate has changed; use --since to compare with an earlier revision");
     } else if !tested.is_empty() {
         build_server_for(tested.iter().copied())?;
-        let selection = packages::flags(tested);
-        let mut filter = slow_tests(scope, &selection)?;
-        filter.extend(["--skip".into(), "chaos::".into()]);
-        rust_tests(report, &selection, &filter);
+        rust_tests(report, scope, &packages::flags(tested), &["--skip", "chaos::"]);
     }
     if !report.has_failed() {
         report.command("build the simulator", &mut workspace::build(Profile::Dev, &["ferrite-sim"]));
@@ -331,6 +327,9 @@ fn quick(report: &mut Report, scope: &Scope, since: Option<&str>) -> Result<()> 
 
 fn selection(report: &mut Report, scope: &Scope, arguments: &[String]) -> Result<()> {
     let mut arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
+    if arguments.contains(&"--features=rocksdb") {
+        system::ensure_with(needs::ROCKSDB_FEATURE)?;
+    }
     prepare(report, &packages::selected(&arguments)?)?;
     // Naming a package would deselect the default ones. Only the debug build is shared with the whole workspace.
     if !packages::named(&arguments).is_empty() && !arguments.contains(&"--release") {
@@ -346,7 +345,7 @@ fn selection(report: &mut Report, scope: &Scope, arguments: &[String]) -> Result
     if !has(&["--doc", "--ignored", "--include-ignored"]) {
         let for_cargo = Vec::from_iter(arguments.iter().take_while(|word| **word != "--"));
         test.args((!has(&["--"])).then_some("--"))
-            .args(slow_tests(scope, &for_cargo)?);
+            .args(slow_tests(scope, &binary::build(&for_cargo)?)?);
     }
     output::stage(report, "cargo test", &mut test);
     Ok(())
@@ -373,7 +372,13 @@ fn build_server_for<'a>(packages: impl IntoIterator<Item = &'a Package>) -> Resu
 /// Runs unit and integration tests. `filter` has arguments of the test harness.
 ///
 /// nextest is faster than cargo, because it runs the tests of several binaries at once. It also lists the slow ones.
-fn rust_tests(report: &mut Report, selection: &[String], filter: &[String]) {
+fn rust_tests(report: &mut Report, scope: &Scope, selection: &[String], filter: &[&str]) {
+    let name = "unit and integration tests";
+    let built = binary::build(&[selection, &["--tests".into()]].concat());
+    let (slow, binaries) = match built.and_then(|binaries| Ok((slow_tests(scope, &binaries)?, binaries))) {
+        Ok(built) => built,
+        Err(error) => return report.stage(name, || Err(error)),
+    };
     let mut test = workspace::cargo(&["test", "--tests", "--no-fail-fast"]);
     if let Ok(nextest) = prerequisites::nextest() {
         test = Command::new(nextest);
@@ -383,8 +388,12 @@ fn rust_tests(report: &mut Report, selection: &[String], filter: &[String]) {
             test.arg(format!("--test-threads={}", 2 * system::cores()));
         }
     }
-    test.arg("--locked").args(selection).arg("--").args(filter);
-    output::stage(report, "unit and integration tests", &mut test);
+    test.arg("--locked").args(selection).arg("--").args(slow).args(filter);
+    output::stage(report, name, &mut test);
+    if scope.is_ci && workspace::in_ci() {
+        // The later parts need the space. A file that stays only counts against the budget of `.ci/disk-budget`.
+        binaries.iter().for_each(|binary| drop(std::fs::remove_file(&binary.path)));
+    }
 }
 
 fn rav1e(report: &mut Report) -> Result<()> {
