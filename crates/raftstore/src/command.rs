@@ -20,7 +20,8 @@ use proto::metapb::{Peer, PeerRole, Region, RegionEpoch};
 use raft::eraftpb::{ConfChangeSingle, ConfChangeTransition, ConfChangeType, ConfChangeV2};
 
 use crate::Error;
-use crate::data::{digest, legacy};
+use crate::data::digest;
+use crate::migrate::format_1;
 use crate::region::AdminError;
 
 pub use conf_change::{Kind as ConfKind, One as ConfOne};
@@ -95,7 +96,7 @@ pub(crate) fn changes_of(command: Command) -> Option<Vec<Modify>> {
     Some(if command.marks_raw {
         changes
     } else {
-        legacy::separate_changes(&changes)
+        format_1::separate_changes(&changes)
     })
 }
 

@@ -1,7 +1,6 @@
 //! What a store keeps in its engine, read and written without a peer: its own records, and the data of its regions.
 
 pub mod digest;
-pub mod legacy;
 pub(crate) mod records;
 pub mod size;
 

@@ -13,6 +13,8 @@
 //! | Modules | Contents |
 //! |---|---|
 //! | [`config`], [`space`], [`disk_health`], `metrics`, [`injected_bugs`] | Self-contained parts, such as the wait for space |
+//! | `log_file` | The names and the batches of the Raft log's files |
+//! | [`migrate`] | The readers of what earlier releases have stored |
 //! | `timers` | The election timer, the quorum check, and when a peer may vote |
 //! | [`log`], [`sync_times`], [`session`] | The Raft log and its files; how elections wait for its syncs; store sessions |
 //! | `error`, [`region`] | [`Error`]; region metadata, and how splits, merges and flashbacks change it |
@@ -47,8 +49,10 @@ pub mod disk_health;
 mod error;
 pub mod injected_bugs;
 pub mod log;
+mod log_file;
 pub mod message;
 mod metrics;
+pub mod migrate;
 pub mod offline;
 pub mod peer;
 pub mod region;

@@ -52,8 +52,8 @@ use proto::metapb::Region;
 pub use file::{FileSnapshots, OutgoingSnapshot, Receiving};
 pub use memory::MemSnapshots;
 
-use crate::data::legacy;
 use crate::log::LogPosition;
+use crate::migrate::format_1;
 use crate::{Error, Result, command};
 
 /// Identifies a Raft snapshot. At most one exists per region and log position.
@@ -490,11 +490,11 @@ pub(crate) fn load_parts(
         fault.map_or(Ok(()), |error| Err(broken(error)))?;
     }
     if is_format_1 {
-        legacy::separate_range(
-            engine,
-            &keys::data_key(&region.start_key),
-            &keys::data_end_key(&region.end_key),
-        )?;
+        let (start, end) = (keys::data_key(&region.start_key), keys::data_end_key(&region.end_key));
+        format_1::separate_range(engine, &start, &end).map_err(|source| Error::Engine {
+            act: "migrate raw data in",
+            source,
+        })?;
     }
     replace_feed_state(engine, key.region, &feed_state).map_err(|source| Error::Engine { act: "write", source })
 }

@@ -3,8 +3,10 @@
 use std::path::PathBuf;
 
 /// A top-level module may use itself and the layers before its own.
-const LAYERS: [&[&str]; 11] = [
+const LAYERS: [&[&str]; 13] = [
     &["config", "space", "disk_health", "metrics", "injected_bugs"],
+    &["log_file"],
+    &["migrate"],
     &["timers"],
     &["log", "sync_times", "session"],
     &["error", "region"],

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, ensure};
 use base::ByteSize;
 use engine::{Engine, EngineConfig};
-use raftstore::data::legacy;
+use raftstore::migrate::format_1;
 use tracing::{info, warn};
 
 use crate::disk::data_dir::free_bytes;
@@ -121,17 +121,17 @@ fn copy_engine(from: &Path, to: &Path) -> io::Result<()> {
 /// Migrates `engine`, which is stored under `dir`, unless it is in the current format. Call it before any other use of the
 /// engine.
 pub fn run(engine: &dyn Engine, dir: &Path) -> anyhow::Result<()> {
-    if !legacy::needs_migration(engine)? {
+    if !format_1::needs_migration(engine)? {
         return Ok(());
     }
-    let required = ByteSize(legacy::migration_bytes(engine)?);
+    let required = ByteSize(format_1::migration_bytes(engine)?);
     let free = free_bytes(dir).with_context(|| format!("read the free space of {}", dir.display()))?;
     ensure!(
         free >= required,
         "the upgrade requires {required} of free disk space, but only {free} is free; free up space and start again"
     );
     info!(data_dir = %dir.display(), bytes = required.0, "migrating raw data to the current store format");
-    let pairs = legacy::migrate(engine)?;
+    let pairs = format_1::migrate(engine).context("move the raw data to its column families")?;
     info!(pairs, "store format migration finished");
     Ok(())
 }

@@ -8,11 +8,9 @@ use proto::ferrite_rescue::QuarantineState;
 use proto::metapb::Region;
 
 use crate::log::{INITIAL, RaftLog, RaftWrite};
+use crate::migrate::format_1;
 use crate::region::quarantine::Quarantine;
 use crate::{Error, Result, region};
-
-/// Version of the data directory's layout. [`crate::data::legacy`] upgrades version 1. Higher versions are cluster levels.
-pub const FORMAT: u32 = 2;
 
 pub(crate) fn read<M: Message + Default>(engine: &dyn Engine, key: &[u8], what: &'static str) -> Result<Option<M>> {
     let bytes = engine
@@ -27,7 +25,7 @@ pub(crate) fn read<M: Message + Default>(engine: &dyn Engine, key: &[u8], what: 
 pub fn read_ident(engine: &dyn Engine) -> Result<Option<StoreIdent>> {
     let ident: Option<StoreIdent> = read(engine, keys::STORE_IDENT, "store identity")?;
     match ident {
-        Some(ident) if !(FORMAT..=ClusterLevel::NEWEST.into()).contains(&ident.format) => Err(Error::Format {
+        Some(ident) if !(format_1::SEPARATED..=ClusterLevel::NEWEST.into()).contains(&ident.format) => Err(Error::Format {
             found: ident.format,
             wanted: ClusterLevel::NEWEST.into(),
         }),
@@ -40,7 +38,7 @@ pub fn write_ident(engine: &dyn Engine, cluster: ClusterId, store: StoreId) -> R
     let ident = StoreIdent {
         cluster_id: cluster.0,
         store_id: store.0,
-        format: FORMAT,
+        format: format_1::SEPARATED,
     };
     put_ident(engine, ident)
 }

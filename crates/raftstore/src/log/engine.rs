@@ -1,7 +1,6 @@
 //! The Raft log on disk, built on the `raft-engine` crate. All regions append to one sequence of recycled files.
 
 mod append;
-mod batches;
 mod recovery;
 mod seal;
 
@@ -25,6 +24,7 @@ use super::files::{Fd, Files, OnFailedSync};
 use super::ledger::Ledger;
 use super::synced_marker::SyncedMarker;
 use super::{Error, Found, LogPosition, RaftLog, RaftWrite, Result, Usage, WriteBatch};
+use crate::log_file::STATE;
 use crate::space::Space;
 
 section! { "raft-log",
@@ -75,7 +75,6 @@ impl MessageExt for Entries {
     }
 }
 
-const STATE: &[u8] = b"state";
 const LINEAGE: &[u8] = b"lineage";
 /// The group for the store's own records. Region IDs start at 1.
 const STORE_GROUP: u64 = 0;

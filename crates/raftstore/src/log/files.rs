@@ -16,7 +16,8 @@ use parking_lot::Mutex;
 use platform::file::FullSync;
 use raft_engine::env::{DefaultFileSystem, FileSystem, Handle, Permission, WriteExt};
 
-use super::synced_marker::{HEAD_BYTES_MAX, Name, Queue, SyncedMarker};
+use super::synced_marker::SyncedMarker;
+use crate::log_file::{HEAD_BYTES_MAX, Name, Queue};
 use crate::metrics;
 use crate::space::{Need, Space};
 

@@ -9,55 +9,13 @@ use std::io::{self, Read};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
+use crate::log_file::{HEAD_BYTES_MAX, Name, QUEUES};
+use crate::migrate;
+
 pub(super) const FILE: &str = "SYNCED";
 
 /// A record holds a file number, the synced length, and a checksum of both.
 const RECORD_BYTES: usize = 20;
-/// A file of at most this size holds only its header, and its directory entry may not be durable yet.
-pub(super) const HEAD_BYTES_MAX: u64 = 69;
-const QUEUES: [Queue; 2] = [Queue::Append, Queue::Rewrite];
-
-/// A sequence of log files. Each has its own file numbers and its own record in the marker file.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Queue {
-    /// Receives all writes.
-    Append,
-    /// Receives what a purge moves out of old files.
-    Rewrite,
-}
-
-/// The name of a log file.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Name {
-    pub queue: Queue,
-    pub number: u64,
-}
-
-impl Queue {
-    fn extension(self) -> &'static str {
-        match self {
-            Queue::Append => "raftlog",
-            Queue::Rewrite => "rewrite",
-        }
-    }
-}
-
-impl std::fmt::Display for Name {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{:016}.{}", self.number, self.queue.extension())
-    }
-}
-
-impl Name {
-    /// Parses a log file's name. Returns `None` for other files, such as those reserved for recycling.
-    pub fn of(path: &Path) -> Option<Name> {
-        let (number, extension) = path.file_name()?.to_str()?.split_once('.')?;
-        Some(Name {
-            queue: QUEUES.into_iter().find(|queue| queue.extension() == extension)?,
-            number: number.parse().ok()?,
-        })
-    }
-}
 
 pub(super) struct SyncedMarker {
     path: PathBuf,
@@ -79,16 +37,8 @@ impl SyncedMarker {
         let mut bytes = Vec::new();
         (&file).take((QUEUES.len() * RECORD_BYTES) as u64).read_to_end(&mut bytes)?;
         let mut records = bytes.chunks_exact(RECORD_BYTES);
-        let found = QUEUES.map(|queue| match records.next().and_then(decode).unwrap_or_default() {
-            // Releases up to 0.5.0 recorded a header before its file had a durable name. That only proves the previous file
-            // complete.
-            (next @ 1.., ..=HEAD_BYTES_MAX) => {
-                let number = next - 1;
-                let previous = dir.join(Name { queue, number }.to_string()).metadata();
-                (number, previous.map_or(0, |meta| meta.len()))
-            }
-            record => record,
-        });
+        let found =
+            QUEUES.map(|queue| migrate::raft_log::synced_end(dir, queue, records.next().and_then(decode).unwrap_or_default()));
         Ok(SyncedMarker { path, file, found })
     }
 

@@ -333,7 +333,7 @@ fn old_entries_under_a_new_footer_are_truncated() {
 fn a_marker_of_release_0_5_may_name_a_file_that_was_lost() {
     let dir = tempfile::tempdir().unwrap();
     open(dir.path()).write(&[append(1, &[entry(6, 5)])], true).unwrap();
-    let record = [2, synced_marker::HEAD_BYTES_MAX].map(u64::to_le_bytes).concat();
+    let record = [2, crate::log_file::HEAD_BYTES_MAX].map(u64::to_le_bytes).concat();
     let marker = [&record[..], &crc32fast::hash(&record).to_le_bytes()].concat();
     fs::write(dir.path().join(synced_marker::FILE), marker).unwrap();
     assert_eq!(indexes(&open(dir.path()), 1, 6, 7), [(6, 5)]);

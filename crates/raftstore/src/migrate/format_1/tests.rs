@@ -5,6 +5,7 @@ use engine::MemEngine;
 use proto::metapb::Region;
 
 use super::*;
+use crate::data::records;
 use crate::log::LogPosition;
 use crate::snapshot::{self, Part};
 

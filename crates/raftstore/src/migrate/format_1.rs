@@ -1,11 +1,11 @@
-//! Separates raw from transactional data that was written in store format 1.
+//! Separates raw from transactional data that was written in store format 1, by release 0.1.0.
 //!
 //! Format 1 kept raw pairs in the column families of transactions. Format 2 has [column families for raw data](Cf::RAW). Data of
 //! format 1 reaches a store in three ways, and this module handles each:
 //!
 //! - the store's own engine, once, at the first start ([`migrate`]);
-//! - Raft entries proposed by a format 1 leader, which may also wait in the local log (`separate_changes`);
-//! - Raft snapshots sent by a format 1 leader (`separate_range`).
+//! - Raft entries that a format 1 leader has proposed, and that wait in a replica's log (`separate_changes`);
+//! - Raft snapshots that a format 1 leader has sent, and that wait in a file (`separate_range`).
 //!
 //! All three apply one rule, so replicas agree however the data arrived. A pair belongs to a transaction if it is a well-formed
 //! lock, a well-formed commit record, or a value to which such a lock or record refers. Every other pair is raw. The parsers
@@ -16,15 +16,14 @@ use std::collections::BTreeSet;
 use base::{Ts, codec};
 use bytes::Bytes;
 use engine::kv::Modify;
-use engine::{Batch, Cf, Engine, Snapshot, keys};
+use engine::{Batch, Cf, Engine, Error, Result, Snapshot, keys};
 use prost::Message;
 use proto::ferrite_raft::StoreIdent;
 
-use crate::data::records;
-use crate::{Error, Result};
-
 /// The store format that this module reads.
 const FORMAT: u32 = 1;
+/// The format of a store after [`migrate`]. Later formats have the same layout.
+pub(crate) const SEPARATED: u32 = 2;
 /// Bytes moved in one atomic batch.
 const BATCH_BYTES: usize = 4 << 20;
 
@@ -43,10 +42,9 @@ pub fn migration_bytes(engine: &dyn Engine) -> Result<u64> {
         for_each_raw_pair(&*snapshot, cf, &start, &end, |key, value| {
             raw_bytes += (key.len() + value.len()) as u64;
             Ok(())
-        })
-        .map_err(failed)?;
+        })?;
         // Compressed data takes less space than its pairs.
-        total += raw_bytes.min(engine.approximate_size(cf, &start, &end).map_err(failed)?);
+        total += raw_bytes.min(engine.approximate_size(cf, &start, &end)?);
     }
     Ok(total)
 }
@@ -57,15 +55,18 @@ pub fn migrate(engine: &dyn Engine) -> Result<u64> {
         return Ok(0);
     };
     let moved = separate_range(engine, &keys::data_key(b""), &keys::data_end_key(b""))?;
-    let format = records::FORMAT;
+    let format = SEPARATED;
     let mut batch = Batch::new();
     batch.put(Cf::Local, keys::STORE_IDENT, StoreIdent { format, ..ident }.encode_to_vec());
-    engine.write(batch).and_then(|()| engine.sync()).map_err(failed)?;
+    engine.write(batch).and_then(|()| engine.sync())?;
     Ok(moved)
 }
 
 fn read_ident(engine: &dyn Engine) -> Result<Option<StoreIdent>> {
-    let ident: Option<StoreIdent> = records::read(engine, keys::STORE_IDENT, "store identity")?;
+    let decoded = engine.get(Cf::Local, keys::STORE_IDENT)?.map(StoreIdent::decode);
+    let ident = decoded.transpose().map_err(|error| Error::Corrupt {
+        what: format!("the store's identity ({error})"),
+    })?;
     Ok(ident.filter(|ident| ident.format == FORMAT))
 }
 
@@ -84,18 +85,10 @@ pub(crate) fn separate_range(engine: &dyn Engine, start: &[u8], end: &[u8]) -> R
             } else {
                 Ok(())
             }
-        })
-        .map_err(failed)?;
+        })?;
     }
-    engine.write(batch).map_err(failed)?;
+    engine.write(batch)?;
     Ok(moved)
-}
-
-fn failed(source: engine::Error) -> Error {
-    Error::Engine {
-        act: "migrate raw data in",
-        source,
-    }
 }
 
 fn for_each_raw_pair(
@@ -103,8 +96,8 @@ fn for_each_raw_pair(
     cf: Cf,
     start: &[u8],
     end: &[u8],
-    mut visit: impl FnMut(Bytes, Bytes) -> engine::Result<()>,
-) -> engine::Result<()> {
+    mut visit: impl FnMut(Bytes, Bytes) -> Result<()>,
+) -> Result<()> {
     let mut cursor = snapshot.cursor(cf, start, end)?;
     while let Some((key, value)) = cursor.next()? {
         let region_key = keys::region_key(&key);
@@ -120,7 +113,7 @@ fn for_each_raw_pair(
 }
 
 /// Returns true if a stored lock or commit record refers to the value at `versioned`.
-fn is_referenced(snapshot: &dyn Snapshot, versioned: &[u8]) -> engine::Result<bool> {
+fn is_referenced(snapshot: &dyn Snapshot, versioned: &[u8]) -> Result<bool> {
     let Some((key, start_ts)) = split_versioned(versioned) else {
         return Ok(false);
     };

@@ -1,4 +1,4 @@
-//! Reads the batches of a log file for [`recovery`](super::recovery). `raft-engine` 0.4.2 does not export its own reader.
+//! Reads the batches of a log file for the log's recovery. `raft-engine` 0.4.2 does not export its own reader.
 //!
 //! ```text
 //! file     magic (53), version (8), in version 2 an alignment (8), batches
@@ -16,7 +16,7 @@ use std::path::Path;
 use protobuf::Message;
 use raft::eraftpb::Entry;
 
-use crate::log::synced_marker::{HEAD_BYTES_MAX, Name};
+use super::{HEAD_BYTES_MAX, Name};
 
 const MAGIC_BYTES: usize = 53;
 const HEAD_BYTES: usize = 16;
@@ -26,7 +26,7 @@ const SECTOR_BYTES: usize = 512;
 const BUFFER_BYTES: usize = 256 << 10;
 
 /// A batch with an intact footer.
-pub(super) struct Batch<'a> {
+pub struct Batch<'a> {
     /// Its position in the file.
     pub offset: u64,
     signature: u32,
@@ -37,7 +37,7 @@ pub(super) struct Batch<'a> {
 }
 
 /// One change to a region.
-pub(super) enum Item<'a> {
+pub enum Item<'a> {
     /// `last` is the position of the last entry, for [`Batch::entry`].
     Entries {
         indexes: Range<u64>,
@@ -52,7 +52,7 @@ pub(super) enum Item<'a> {
 }
 
 /// Visits the batches that the crate would recover from a file: those before the first invalid header or footer.
-pub(super) fn read(dir: &Path, name: Name, mut visit: impl FnMut(&Batch<'_>)) -> io::Result<()> {
+pub fn read(dir: &Path, name: Name, mut visit: impl FnMut(&Batch<'_>)) -> io::Result<()> {
     let file = File::open(dir.join(name.to_string()))?;
     let len = file.metadata()?.len();
     if len <= HEAD_BYTES_MAX {

@@ -1,0 +1,52 @@
+//! The files of the Raft log as `raft-engine` lays them out: their names, and a reader of their [`batches`].
+
+pub mod batches;
+
+use std::path::Path;
+
+/// The key of a region's `RaftState`.
+pub const STATE: &[u8] = b"state";
+/// A file of at most this size holds only its header, and its directory entry may not be durable yet.
+pub const HEAD_BYTES_MAX: u64 = 69;
+pub const QUEUES: [Queue; 2] = [Queue::Append, Queue::Rewrite];
+/// A sequence of log files. Each has its own file numbers and its own record in the marker file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Queue {
+    /// Receives all writes.
+    Append,
+    /// Receives what a purge moves out of old files.
+    Rewrite,
+}
+
+/// The name of a log file.
+#[derive(Clone, Copy, Debug)]
+pub struct Name {
+    pub queue: Queue,
+    pub number: u64,
+}
+
+impl Queue {
+    fn extension(self) -> &'static str {
+        match self {
+            Queue::Append => "raftlog",
+            Queue::Rewrite => "rewrite",
+        }
+    }
+}
+
+impl std::fmt::Display for Name {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{:016}.{}", self.number, self.queue.extension())
+    }
+}
+
+impl Name {
+    /// Parses a log file's name. Returns `None` for other files, such as those reserved for recycling.
+    pub fn of(path: &Path) -> Option<Name> {
+        let (number, extension) = path.file_name()?.to_str()?.split_once('.')?;
+        Some(Name {
+            queue: QUEUES.into_iter().find(|queue| queue.extension() == extension)?,
+            number: number.parse().ok()?,
+        })
+    }
+}
