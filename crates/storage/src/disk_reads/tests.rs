@@ -1,5 +1,7 @@
 #[cfg(all(target_os = "linux", not(feature = "posix")))]
 mod filters;
+#[cfg(target_os = "linux")]
+mod seccomp;
 
 use std::fs::File;
 use std::io::Write;
@@ -115,11 +117,20 @@ async fn without_blocking<T>(reader: &DiskReader, read: impl Fn() -> T) -> T {
     }
 }
 
-#[tokio::test]
-async fn cold_gets_share_a_batch_and_resume_on_their_thread_without_a_block_cache() {
-    if !testkit::has_or_skip(testkit::Capability::PageEviction) {
-        return;
-    }
+fn on_own_thread<F: Future<Output = ()>>(test: impl FnOnce() -> F + Send) {
+    let runtime = || tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    thread::scope(|scope| scope.spawn(|| runtime().block_on(test())).join().unwrap());
+}
+
+#[test]
+fn cold_gets_share_a_batch_and_resume_on_their_thread_without_a_block_cache() {
+    on_own_thread(must_share_a_batch_and_resume);
+}
+
+async fn must_share_a_batch_and_resume() {
+    // On other systems, every probe misses.
+    #[cfg(target_os = "linux")]
+    seccomp::hide_page_cache();
     for (reader, is_encrypted) in all_cases() {
         let store = Store::of(is_encrypted);
         let snapshot = store.engine.snapshot();
@@ -129,15 +140,10 @@ async fn cold_gets_share_a_batch_and_resume_on_their_thread_without_a_block_cach
             offload::point(&reader, NEVER, read)
         };
         let numbers = (0..KEYS).step_by(50);
-        // The kernel reads ahead at a miss, and can finish before a preempted thread looks at the page.
-        let suspended = (0..20).find_map(|_| {
-            store.cold();
-            let mut gets = Box::pin(join_all(numbers.clone().map(get)));
-            let (done, batched) = in_batch(|| (gets.as_mut().now_or_never(), batch_len()));
-            done.is_none().then_some((gets, batched))
-        });
-        let (gets, batched) = suspended.expect("cold gets wait for the disk");
-        assert!(batched > 0 && batch_len() == 0);
+        let mut gets = Box::pin(join_all(numbers.clone().map(get)));
+        let (done, batched) = in_batch(|| (gets.as_mut().now_or_never(), batch_len()));
+        assert!(done.is_none(), "cold gets wait for the disk");
+        assert!(batched > 1 && batch_len() == 0, "{batched}");
         for (number, found) in numbers.zip(gets.await) {
             assert_eq!(found.unwrap(), (Some(value(number)), thread::current().id()));
         }

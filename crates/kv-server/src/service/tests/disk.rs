@@ -1,10 +1,12 @@
 //! Requests whose data is only on the disk.
 
-use std::fs::File;
+#[cfg(target_os = "linux")]
+#[path = "../../../../storage/src/disk_reads/tests/seccomp.rs"]
+mod seccomp;
+
 use std::path::Path;
 
 use base::ByteSize;
-use engine::disk::page_cache;
 use engine::{Cf, EngineConfig, LsmEngine};
 
 use super::txn::Client;
@@ -43,20 +45,11 @@ async fn loaded(dir: &Path) -> Client {
     client
 }
 
-/// Moves the data to files, and those out of the page cache.
-fn evict(client: &Client, dir: &Path) {
+/// Returns the output of `work` on data in files, and checks that it has read from the disk in batches.
+async fn in_batches<T>(client: &Client, work: impl Future<Output = T>) -> T {
     for cf in [Cf::Default, Cf::Write] {
         client.store.kv.engine().compact_range(cf, b"", b"").unwrap();
-        for file in std::fs::read_dir(dir.join(cf.name()).join("tables")).unwrap() {
-            page_cache::evict(&File::open(file.unwrap().path()).unwrap(), &(0..1 << 30));
-        }
     }
-}
-
-/// Returns the output of `work` on cold files, and checks that it has read from the disk in batches. It makes several attempts,
-/// because the kernel reads ahead at the first miss, and can finish before a preempted thread looks for the next key.
-async fn in_batches<T>(client: &Client, dir: &Path, work: impl AsyncFn() -> T) -> T {
-    const ATTEMPTS: usize = 20;
     let count = |name: &str| {
         let metrics = base::metrics::render();
         let value = metrics.lines().find_map(|line| line.strip_prefix(name));
@@ -64,27 +57,21 @@ async fn in_batches<T>(client: &Client, dir: &Path, work: impl AsyncFn() -> T) -
     };
     let counts = || ["ferrite_disk_reads_total", "ferrite_disk_read_batches_total"].map(count);
     let before = counts();
-    let (mut reads, mut batches) = (0, 0);
-    for _ in 0..ATTEMPTS {
-        evict(client, dir);
-        let (output, after) = (work().await, counts());
-        [reads, batches] = [0, 1].map(|at| after[at] - before[at]);
-        if batches < reads {
-            return output;
-        }
-    }
-    panic!("no reads shared a batch: {reads} reads in {batches} batches");
+    let (output, after) = (work.await, counts());
+    let [reads, batches] = [0, 1].map(|at| after[at] - before[at]);
+    assert!(batches < reads, "no reads shared a batch: {reads} reads in {batches} batches");
+    output
 }
 
 #[tokio::test]
 async fn the_gets_of_a_message_and_the_keys_of_a_request_share_disk_reads() {
-    if !testkit::has_or_skip(testkit::Capability::PageEviction) {
-        return;
-    }
     // Other tests change the same metrics.
     if testkit::passed_alone() {
         return;
     }
+    // On other systems, every probe misses.
+    #[cfg(target_os = "linux")]
+    seccomp::hide_page_cache();
     let dir = tempfile::tempdir().unwrap();
     let client = loaded(dir.path()).await;
     let keys = Vec::from_iter(sample().map(|number| text(&name(number))));
@@ -95,10 +82,7 @@ async fn the_gets_of_a_message_and_the_keys_of_a_request_share_disk_reads() {
         ..client.get_of(&name(number), 20)
     };
     let gets = || sample().map(|number| (number as u64, Request::Get(get(number)))).collect();
-    let answers = in_batches(&client, dir.path(), async || {
-        batched(&client.store.service, vec![gets()]).await
-    })
-    .await;
+    let answers = in_batches(&client, batched(&client.store.service, vec![gets()])).await;
     assert_eq!(answers.len(), keys.len());
     for (id, answer) in answers {
         assert!(
@@ -112,7 +96,7 @@ async fn the_gets_of_a_message_and_the_keys_of_a_request_share_disk_reads() {
         version: 20,
         ..Default::default()
     };
-    let found = in_batches(&client, dir.path(), async || client.batch_get(batch_get.clone()).await).await;
+    let found = in_batches(&client, client.batch_get(batch_get)).await;
     assert_eq!(Vec::from_iter(found.pairs.into_iter().map(|pair| pair.value)), values);
 
     let lock = PessimisticLockRequest {
@@ -124,6 +108,6 @@ async fn the_gets_of_a_message_and_the_keys_of_a_request_share_disk_reads() {
         return_values: true,
         ..Default::default()
     };
-    let locked = in_batches(&client, dir.path(), async || client.lock(lock.clone()).await).await;
+    let locked = in_batches(&client, client.lock(lock)).await;
     assert_eq!(locked.values, values);
 }

@@ -1,48 +1,10 @@
 //! System calls that fail or kill. Each test installs its seccomp filter on a thread of its own.
 
-use std::ffi::{c_long, c_ulong};
+use libc::SECCOMP_RET_KILL_PROCESS;
+use platform::seccomp::is_survivable;
 
-use libc::{BPF_ABS, BPF_JEQ, BPF_JMP, BPF_LD, BPF_RET, SECCOMP_RET_KILL_PROCESS};
-use platform::seccomp;
-
+use super::seccomp::{failing_with, filter};
 use super::*;
-
-const fn failing_with(errno: i32) -> u32 {
-    libc::SECCOMP_RET_ERRNO | errno as u32
-}
-
-/// Applies `action` to a system call of this thread, and of the threads that it starts.
-#[allow(unsafe_code)] // rustix cannot install a filter
-fn filter(number: c_long, action: u32) {
-    let instruction = |code: u32, k: u32, skipped_if_false: u8| libc::sock_filter {
-        code: code as u16,
-        jt: 0,
-        jf: skipped_if_false,
-        k,
-    };
-    let mut instructions = [
-        instruction(BPF_LD | BPF_ABS, 0, 0),
-        instruction(BPF_JMP | BPF_JEQ, number as u32, 1),
-        instruction(BPF_RET, action, 0),
-        instruction(BPF_RET, libc::SECCOMP_RET_ALLOW, 0),
-    ];
-    let program = libc::sock_fprog {
-        len: instructions.len() as u16,
-        filter: instructions.as_mut_ptr(),
-    };
-    let [zero, one, mode]: [c_ulong; 3] = [0, 1, libc::SECCOMP_MODE_FILTER.into()];
-    // SAFETY: the program and its instructions outlive the calls.
-    let is_installed = unsafe {
-        libc::prctl(libc::PR_SET_NO_NEW_PRIVS, one, zero, zero, zero) == 0
-            && libc::prctl(libc::PR_SET_SECCOMP, mode, &raw const program) == 0
-    };
-    assert!(is_installed, "{}", io::Error::last_os_error());
-}
-
-fn on_own_thread<F: Future<Output = ()>>(test: impl FnOnce() -> F + Send) {
-    let runtime = || tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    thread::scope(|scope| scope.spawn(|| runtime().block_on(test())).join().unwrap());
-}
 
 #[test]
 fn no_ring_starts_under_a_filter_that_rejects_or_kills() {
@@ -62,7 +24,7 @@ fn only_a_call_that_kills_is_not_survivable() {
         filter(libc::SYS_mincore, SECCOMP_RET_KILL_PROCESS);
         filter(libc::SYS_getuid, failing_with(libc::EPERM));
         let calls = [libc::SYS_mincore, libc::SYS_getuid, libc::SYS_getgid];
-        assert_eq!(calls.map(seccomp::is_survivable), [false, true, true]);
+        assert_eq!(calls.map(is_survivable), [false, true, true]);
     });
 }
 
