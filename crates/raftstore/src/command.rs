@@ -3,8 +3,8 @@
 //! A membership change is stored in the entry's context, in our own encoding. The `raft` crate writes its own form to the entry's
 //! data, which we never parse.
 //!
-//! From cluster level 6 on, the leader compresses a large batch of puts and deletes into a [frame], which is then sent, stored and
-//! cached as it is. No other command is compressed. A frame can expand 250 times, so a limit on entries that wait to be applied or
+//! The leader compresses a large batch of puts and deletes into a [frame], which is then sent, stored and cached as it is. No other
+//! command is compressed. A frame can expand 250 times, so a limit on entries that wait to be applied or
 //! replayed counts their [plain length](frame::plain_len). Only the queues of the disk and the network count the stored length.
 
 pub(crate) mod membership;

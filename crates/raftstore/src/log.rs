@@ -131,9 +131,9 @@ pub trait RaftLog: Send + Sync {
     /// copy of the entries in `batch`.
     fn prepare(&self, _batch: &mut WriteBatch) {}
 
-    /// As [`write`](RaftLog::write), for the writes of all `batches`.
-    fn append(&self, batches: &mut [WriteBatch], sync: bool) -> Result<()> {
-        batches.iter().try_for_each(|batch| self.write(batch.writes(), sync))
+    /// As [`write`](RaftLog::write), without a sync, for the writes of all `batches`.
+    fn append(&self, batches: &mut [WriteBatch]) -> Result<()> {
+        batches.iter().try_for_each(|batch| self.write(batch.writes(), false))
     }
 
     /// Makes the writes durable that were complete before this call. Other threads can write meanwhile.

@@ -81,9 +81,8 @@ pub struct Facts {
     pub since: RegionEpoch,
     pub applied: LogPosition,
     pub log: LogFacts,
-    /// The first entry of each term that starts after the applied entry, in ascending order. Empty in reports of release 0.3.0.
+    /// The first entry of each term that starts after the applied entry, in ascending order.
     pub later_terms: Vec<LogPosition>,
-    /// Empty in reports of release 0.4.0.
     pub lineage: Lineage,
     /// At least this many entries at the end of the log change neither data nor the range.
     pub idle_entries: u64,

@@ -72,7 +72,7 @@ mod writes;
 
 use std::sync::Arc;
 
-use base::{ClusterLevel, MonoTime, PeerId, RegionId, StoreId};
+use base::{MonoTime, PeerId, RegionId, StoreId};
 use engine::kv::Error;
 use proto::metapb;
 use raft::{RawNode, StateRole};
@@ -110,7 +110,6 @@ pub struct Start {
 pub struct Peer {
     me: metapb::Peer,
     config: Arc<Config>,
-    cluster_level: ClusterLevel,
     rng: SmallRng,
     ticks: u64,
     /// The last step with a tick had several, so the Raft threads are behind.
@@ -184,7 +183,6 @@ impl Peer {
             me: peer,
             lease: Lease::new(config.lease.0),
             config,
-            cluster_level: ClusterLevel::default(),
             rng,
             ticks: 0,
             has_missed_tick: false,

@@ -51,7 +51,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::JoinHandle;
 
-use base::{ByteSize, ClusterId, MonoTime, PeerId, RegionId, SharedLevel, StoreId};
+use base::{ByteSize, ClusterId, MonoTime, PeerId, RegionId, StoreId};
 use crossbeam_channel::Sender;
 pub use engine::disk::Ballast;
 use engine::kv::{Context, Error as KvError, Kv, Modify, RegionView, Reply, SnapshotRef};
@@ -109,7 +109,6 @@ pub struct Parts {
     pub store: StoreId,
     pub cluster: ClusterId,
     pub config: Config,
-    pub level: SharedLevel,
     /// The budget for the Raft entries of all regions.
     pub entry_memory: ByteSize,
     pub engine: Arc<dyn Engine>,
@@ -134,7 +133,6 @@ pub(crate) struct Shared {
     store_id: StoreId,
     cluster: ClusterId,
     config: Arc<Config>,
-    level: SharedLevel,
     engine: Arc<dyn Engine>,
     log: Arc<dyn RaftLog>,
     snapshots: Arc<FileSnapshots>,
@@ -236,7 +234,6 @@ impl RaftStore {
             store_id: parts.store,
             cluster: parts.cluster,
             config,
-            level: parts.level,
             engine: parts.engine,
             log_space: log_space::LogSpace::new(parts.log.purge_threshold(), parts.entry_memory),
             log: parts.log,
@@ -323,11 +320,6 @@ impl RaftStore {
     /// Returns the state of the links to and from the other stores.
     pub fn links(&self) -> Vec<proto::pdpb::StoreLink> {
         self.shared.liveness.lock().links()
-    }
-
-    /// Whether the cluster level lets heartbeats carry the state of links.
-    pub fn shares_links(&self) -> bool {
-        self.shared.liveness.lock().shares_links()
     }
 
     /// Sets whether this store reaches PD through no member. It then leaves its leaderships to the stores that do.

@@ -7,8 +7,8 @@
 //!
 //! # Rule
 //!
-//! 1. The leader streams the region from an engine snapshot. The receiver verifies it and syncs it to a file. From
-//!    cluster level 6 on, the large column families become a [bulk load](engine::bulk) of the engine, which the file names.
+//! 1. The leader streams the region from an engine snapshot. The receiver verifies it and syncs it to a file. The
+//!    large column families become a [bulk load](engine::bulk) of the engine, which the file names.
 //! 2. The store reserves the snapshot's range in the [registry](crate::registry), and passes the message to the peer.
 //! 3. The peer resets its log to the snapshot's index, and acknowledges the snapshot when that is durable.
 //! 4. The applier clears the range, loads the file and syncs the engine. Only then does it delete the file.
@@ -28,8 +28,7 @@
 //! # Format
 //!
 //! A file is a sequence of checksummed chunks, followed by a trailer with their count. Each chunk holds pairs of one column
-//! family in ascending order. The stream between stores carries the same chunks, compressed from level 6 on. See
-//! `docs/reference/formats.md`.
+//! family in ascending order. The stream between stores carries the same chunks, compressed. See `docs/reference/formats.md`.
 
 mod file;
 mod loading;
@@ -124,7 +123,7 @@ struct Head {
 pub enum Part {
     /// Pairs of one column family. Each key and value is prefixed with its `u32` length.
     Chunk { cf: Cf, pairs: Bytes, crc: u32 },
-    /// The region's [`FeedState`], unless that is empty. It counts as a chunk without pairs, which it is to release 0.2.0.
+    /// The region's [`FeedState`], unless that is empty. It counts as a chunk without pairs.
     FeedState(Bytes),
     /// The trailer, with the number of chunks and the total size of their pairs.
     Tail { chunks: u64, bytes: u64 },
@@ -136,7 +135,7 @@ impl Part {
         Part::Chunk { cf, pairs, crc }
     }
 
-    /// As [`Part::into_wire`], but compresses a chunk if that saves a sixteenth. It requires cluster level 6.
+    /// As [`Part::into_wire`], but compresses a chunk if that saves a sixteenth.
     pub fn into_compressed_wire(self) -> WirePart {
         let mut wire = self.into_wire();
         if let WirePart::Chunk(chunk) = &mut wire {
@@ -148,7 +147,7 @@ impl Part {
         wire
     }
 
-    /// The form sent between stores, which stores of format 1 also understand.
+    /// The form that is sent between stores, without compression.
     pub fn into_wire(self) -> WirePart {
         match self {
             Part::Chunk { cf, pairs, crc } => WirePart::Chunk(SnapshotChunk {

@@ -170,7 +170,8 @@ pub struct Options {
     pub crash_at_merge: f64,
     /// Whether a step of a merge pauses another store for longer than the source waits for its replicas.
     pub stalls_merges: bool,
-    /// Whether store sessions stand in for the regions' heartbeats. Otherwise Raft runs at cluster level 4.
+    /// Whether store sessions stand in for the regions' heartbeats. Otherwise no session ever opens, as on links that lose
+    /// too many heartbeats.
     pub has_sessions: bool,
     /// Each store's clocks are this much too fast or too slow.
     pub clock_drift_percent: u64,

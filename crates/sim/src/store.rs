@@ -28,7 +28,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use base::{ClusterId, ClusterLevel, MonoTime, PeerId, RegionId, StoreId};
+use base::{ClusterId, MonoTime, PeerId, RegionId, StoreId};
 use bytes::Bytes;
 use engine::kv::RegionView;
 use proto::metapb::Region;
@@ -132,7 +132,7 @@ pub struct Out {
 /// The simulation parameters of a store, in addition to its configuration.
 #[derive(Clone)]
 pub struct StoreOptions {
-    pub raft_level: ClusterLevel,
+    pub has_sessions: bool,
     pub apply_mean: Duration,
     pub batch_max: usize,
     pub event_cost: Duration,
@@ -244,7 +244,10 @@ impl Store {
         out.wake.push((now + rng.span(Duration::ZERO, config.tick.0), Timer::Tick));
         out.wake
             .push((now + rng.span(Duration::ZERO, options.flush_interval), Timer::Flush));
-        let liveness = StoreLiveness::new(id, &config).with_sessions(control.sessions());
+        let mut liveness = StoreLiveness::new(id, &config);
+        if options.has_sessions {
+            liveness = liveness.with_sessions(control.sessions());
+        }
         let host = Host::new(id, data.engine.clone(), rng.seed() >> 1);
         let task_rng = Rng::stream(rng.seed(), "tasks");
         let service = Service::start(host, &data, &options, control.registry().tap(), now, task_rng);

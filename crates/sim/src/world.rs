@@ -24,7 +24,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use base::{ClusterLevel, MonoTime, Span, StoreId};
+use base::{MonoTime, Span, StoreId};
 use bytes::Bytes;
 use history::History;
 use parking_lot::Mutex;
@@ -573,11 +573,7 @@ impl World {
         slot.incarnation += 1;
         let in_memory = self.options.txn.in_memory;
         let options = StoreOptions {
-            raft_level: if self.options.has_sessions {
-                ClusterLevel::NEWEST
-            } else {
-                ClusterLevel::V0_4
-            },
+            has_sessions: self.options.has_sessions,
             pessimistic_in_memory: in_memory,
             executes_operators: self.options.executes_operators,
             ingests: self.options.ingests,

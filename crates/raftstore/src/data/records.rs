@@ -38,12 +38,12 @@ pub fn write_ident(engine: &dyn Engine, cluster: ClusterId, store: StoreId) -> R
     let ident = StoreIdent {
         cluster_id: cluster.0,
         store_id: store.0,
-        format: format_1::SEPARATED,
+        format: ClusterLevel::OLDEST.into(),
     };
     put_ident(engine, ident)
 }
 
-/// Reads the highest cluster level that the store has recorded.
+/// Reads the highest cluster level that the store has recorded. It is below the floor until the first start after an upgrade.
 pub fn read_level(engine: &dyn Engine) -> Result<ClusterLevel> {
     Ok(read_ident(engine)?.unwrap_or_default().format.into())
 }

@@ -383,10 +383,10 @@ impl RaftLog for EngineLog {
         batch.encoded = self.encode(&batch.writes);
     }
 
-    fn append(&self, batches: &mut [WriteBatch], sync: bool) -> Result<()> {
+    fn append(&self, batches: &mut [WriteBatch]) -> Result<()> {
         self.append_parts(
             batches.iter_mut().map(|batch| (&batch.writes[..], batch.encoded.take())),
-            sync,
+            false,
         )
     }
 

@@ -378,7 +378,7 @@ fn prepared_and_unprepared_batches_keep_their_order() {
                     WriteBatch::new(vec![write])
                 }
             });
-            log.append(&mut batches, false).unwrap();
+            log.append(&mut batches).unwrap();
             assert_eq!(indexes(log, region, 6, 10), [(6, 5), (7, 6), (8, 7), (9, 7)]);
         }
     }

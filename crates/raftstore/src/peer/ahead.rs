@@ -8,10 +8,10 @@
 //!
 //! # Rule
 //!
-//! From cluster level 4 on, a leader applies a committed entry before its own sync if the entry only puts and deletes keys, and
-//! if all earlier entries are synced or of that kind too. It does so only while the unsynced part of its log is within
-//! [`ENTRIES_MAX`] and [`BYTES_MAX`], and the store is under no memory pressure. It releases such entries by raising the crate's
-//! `persisted` index. [`Peer::synced_index`] remains the truth about the disk.
+//! A leader applies a committed entry before its own sync if the entry only puts and deletes keys, and if all earlier entries are
+//! synced or of that kind too. It does so only while the unsynced part of its log is within [`ENTRIES_MAX`] and [`BYTES_MAX`], and
+//! the store is under no memory pressure. It releases such entries by raising the crate's `persisted` index.
+//! [`Peer::synced_index`] remains the truth about the disk.
 //!
 //! # Why this is safe
 //!
@@ -30,8 +30,6 @@
 //! stores "applied 10, synced 9", answers the client and proposes entry 11. Then its power fails. If the engine has lost entry
 //! 10, the next leader sends it again. If the engine has it, the log continues at 11. If the log ends at 8, it is corrupt.
 
-use base::ClusterLevel;
-
 use super::{MemoryPressure, Peer};
 use crate::injected_bugs::{self, Bug};
 
@@ -40,13 +38,6 @@ pub(super) const ENTRIES_MAX: u64 = 4096;
 pub(super) const BYTES_MAX: usize = 16 << 20;
 
 impl Peer {
-    /// Takes effect in the following steps. The store must have recorded the level durably.
-    pub fn set_cluster_level(&mut self, level: ClusterLevel) {
-        if std::mem::replace(&mut self.cluster_level, level) != level {
-            self.update_lease_quorum();
-        }
-    }
-
     /// Releases the committed writes that need not wait for this leader's sync. The same step must collect them.
     pub(super) fn maybe_apply_ahead(&mut self) {
         let last_stable = self.node.raft.raft_log.unstable.offset - 1;
@@ -72,7 +63,6 @@ impl Peer {
 
     fn may_apply_ahead(&self) -> bool {
         self.is_leader()
-            && self.cluster_level >= ClusterLevel::V0_4
             && self.compaction.pressure == MemoryPressure::None
             && self.last_index() - self.synced_index() <= ENTRIES_MAX
             && self.writes.pending_bytes <= BYTES_MAX

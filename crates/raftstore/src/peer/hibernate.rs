@@ -49,9 +49,6 @@
 //! - Hibernation does not compact the log while a follower is absent, so it costs that follower no snapshot.
 //! - Merges and membership changes keep a region awake until they are complete.
 //!
-//! A follower of release 0.2.0 wakes whenever any store of its region is unreachable, and then campaigns. A leader with such a
-//! follower hibernates only while no follower is absent.
-//!
 //! # Example
 //!
 //! Peer 1 leads, and peers 1, 2 and 3 hibernate. Store 1 crashes. One election timeout later, stores 2 and 3 have received no
@@ -81,20 +78,12 @@ enum State {
     Requested {
         awaited: Vec<u64>,
         ticks: u32,
-        terms: Terms,
+        is_partial: bool,
     },
-    Hibernating(Terms),
+    /// If `is_partial`, a follower is absent, and may lack entries.
+    Hibernating { is_partial: bool },
     /// The peer gets no ticks, and waits for its turn to wake.
     Queued,
-}
-
-/// The conditions under which a region hibernates.
-#[derive(Clone, Copy, Default)]
-struct Terms {
-    /// A follower is absent, and may lack entries.
-    is_partial: bool,
-    /// A follower runs release 0.2.0. Only the leader knows this.
-    needs_all: bool,
 }
 
 /// The requests that a peer has had since it woke.
@@ -130,7 +119,7 @@ impl Hibernation {
 impl Peer {
     /// Returns true if the peer has applied its whole log and needs no ticks. [`Effects::activity`] reports each change.
     pub fn is_hibernating(&self) -> bool {
-        matches!(self.hibernation.state, State::Hibernating(_))
+        matches!(self.hibernation.state, State::Hibernating { .. })
     }
 
     /// Returns true if the peer gets ticks, and has not asked its followers to hibernate.
@@ -145,7 +134,7 @@ impl Peer {
 
     /// Returns true if the peer hibernates and every replica has its whole log.
     pub(super) fn hibernates_with_all(&self) -> bool {
-        matches!(self.hibernation.state, State::Hibernating(terms) if !terms.is_partial)
+        matches!(self.hibernation.state, State::Hibernating { is_partial: false })
     }
 
     /// Wakes the peer and resets its idle count if the event requires that.
@@ -244,8 +233,8 @@ impl Peer {
         }
     }
 
-    fn hibernate(&mut self, now: MonoTime, terms: Terms, fx: &mut Effects) {
-        self.stop_ticks(now, State::Hibernating(terms), fx);
+    fn hibernate(&mut self, now: MonoTime, is_partial: bool, fx: &mut Effects) {
+        self.stop_ticks(now, State::Hibernating { is_partial }, fx);
         fx.activity = Some(Activity::Hibernating);
         self.hibernation.failures = 0;
         // An absent follower's entries are read from the log when it returns.
@@ -273,7 +262,7 @@ impl Peer {
     /// Advances the hibernation state by one tick. Returns true if the rest of the peer should process the tick.
     pub(super) fn tick_hibernation(&mut self, now: MonoTime, is_busy: bool, fx: &mut Effects) -> bool {
         match &mut self.hibernation.state {
-            State::Hibernating(_) | State::Queued => return false,
+            State::Hibernating { .. } | State::Queued => return false,
             State::Requested { ticks, .. } => {
                 *ticks += 1;
                 // Resume well before the election timeout, or the followers that stayed awake would campaign.
@@ -333,22 +322,19 @@ impl Peer {
 
     fn ask_to_hibernate(&mut self, now: MonoTime, fx: &mut Effects) {
         let (absent, present): (Vec<metapb::Peer>, _) = self.other_peers().copied().partition(|peer| self.is_absent(now, peer));
-        let terms = Terms {
-            is_partial: !absent.is_empty(),
-            needs_all: false,
-        };
+        let is_partial = !absent.is_empty();
         if present.is_empty() {
-            return self.hibernate(now, terms, fx);
+            return self.hibernate(now, is_partial, fx);
         }
         let request = Hibernate {
-            is_partial: terms.is_partial,
+            is_partial,
             ..Hibernate::default()
         };
         fx.send.extend(present.iter().map(|to| self.hibernate_message(*to, request)));
         self.hibernation.state = State::Requested {
             awaited: present.iter().map(|peer| peer.id).collect(),
             ticks: 0,
-            terms,
+            is_partial,
         };
     }
 
@@ -436,32 +422,24 @@ impl Peer {
             return;
         }
         if hibernate.agreed {
-            return self.on_agreement(now, from, hibernate.supports_partial, fx);
+            return self.on_agreement(now, from, fx);
         }
         let follows = self.node.raft.state == StateRole::Follower && self.node.raft.leader_id == from.id;
         // Without store heartbeats from the leader's store, this peer would not notice its failure.
         if follows && self.is_initialized() && self.has_settled() && !self.remotes.is_unreachable(&from) {
-            let terms = Terms {
-                is_partial: hibernate.is_partial,
-                needs_all: false,
-            };
-            self.hibernate(now, terms, fx);
+            self.hibernate(now, hibernate.is_partial, fx);
             fx.send.push(self.hibernate_message(from, AGREEMENT));
         }
     }
 
-    fn on_agreement(&mut self, now: MonoTime, from: metapb::Peer, supports_partial: bool, fx: &mut Effects) {
-        let State::Requested { awaited, terms, .. } = &mut self.hibernation.state else {
+    fn on_agreement(&mut self, now: MonoTime, from: metapb::Peer, fx: &mut Effects) {
+        let State::Requested { awaited, is_partial, .. } = &mut self.hibernation.state else {
             return;
         };
-        if terms.is_partial && !supports_partial {
-            return;
-        }
-        terms.needs_all |= !supports_partial;
         awaited.retain(|id| *id != from.id);
         if awaited.is_empty() {
-            let terms = *terms;
-            self.hibernate(now, terms, fx);
+            let is_partial = *is_partial;
+            self.hibernate(now, is_partial, fx);
         }
     }
 
@@ -476,15 +454,15 @@ impl Peer {
         match &self.hibernation.state {
             State::Awake | State::Queued => {}
             State::Requested { .. } => self.wake(now, fx),
-            State::Hibernating(terms) if self.is_leader() => {
-                if terms.needs_all || !self.has_present_quorum(now) || injected_bugs::on(Bug::HibernationNeedsAll) {
+            State::Hibernating { .. } if self.is_leader() => {
+                if !self.has_present_quorum(now) || injected_bugs::on(Bug::HibernationNeedsAll) {
                     self.queue(now, fx);
                 } else if !self.has_reported_health(now) {
                     self.report(now, fx);
                 }
             }
-            State::Hibernating(_) if self.node.raft.leader_id == peer.id => self.on_leader_unreachable(now, fx),
-            State::Hibernating(_) => {}
+            State::Hibernating { .. } if self.node.raft.leader_id == peer.id => self.on_leader_unreachable(now, fx),
+            State::Hibernating { .. } => {}
         }
     }
 
@@ -495,7 +473,7 @@ impl Peer {
         match self.hibernation.state {
             State::Awake | State::Queued => {}
             State::Requested { .. } => self.wake(now, fx),
-            State::Hibernating(_) => self.queue(now, fx),
+            State::Hibernating { .. } => self.queue(now, fx),
         }
     }
 

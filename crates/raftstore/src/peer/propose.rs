@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use base::{ClusterLevel, MonoTime};
+use base::MonoTime;
 use engine::frame;
 use engine::kv::{Context, Error, Modify, Reply, feed_state};
 use proto::ferrite_raft::{Ingest, Stamp};
@@ -238,7 +238,7 @@ impl Peer {
         let is_ordinary = !deletes_range(&changes);
         let context = command::context_of(&changes);
         let mut data = command::encode_stamped_changes(epoch, changes, stamps, checked_fences);
-        if is_ordinary && self.cluster_level >= ClusterLevel::V0_6 {
+        if is_ordinary {
             data = self.proposals.compressor.compress(&data).unwrap_or(data);
         }
         match self.node.propose(context, data) {

@@ -17,7 +17,7 @@ use crate::command::{ConfKind, ConfOne};
 use crate::region::quarantine::Quarantine;
 use crate::{RaftMessage, region};
 
-/// Returns a quarantined peer's response to `message`. It is a membership query, which is all that release 0.3.0 sees in it.
+/// Returns a quarantined peer's response to `message`. It is a membership query that asks for its removal.
 pub(crate) fn removal_request(message: &RaftMessage) -> Option<RaftMessage> {
     (message.kind == MessageType::MsgHeartbeat as u32).then(|| RaftMessage {
         region_id: message.region_id,

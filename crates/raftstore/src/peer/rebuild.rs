@@ -17,8 +17,8 @@
 //! - The snapshot's file stays until the installation is durable, and [`Store::recover`](crate::store::Store::recover) repeats an
 //!   interrupted one.
 //!
-//! The request is the `raft` crate's own message, so leaders of earlier releases serve it. The crate's `request_snapshot` is not
-//! used: it stops acknowledging entries until a snapshot arrives, and then accepts one that is older than the log.
+//! The request is the `raft` crate's own message. The crate's `request_snapshot` is not used: it stops acknowledging entries until
+//! a snapshot arrives, and then accepts one that is older than the log.
 
 use std::collections::BTreeMap;
 

@@ -32,7 +32,7 @@
 
 use std::sync::Arc;
 
-use base::{ClusterLevel, MonoTime, PeerId, StoreId};
+use base::{MonoTime, PeerId, StoreId};
 use proto::metapb::{self, PeerRole};
 use raft::INVALID_ID;
 use raft::eraftpb::MessageType;
@@ -104,10 +104,8 @@ impl Peer {
         self.support.sessions = Some(sessions);
     }
 
-    /// Returns the store's sessions, if the cluster level allows them.
     pub(super) fn sessions(&self) -> Option<&Sessions> {
-        let sessions = self.support.sessions.as_deref();
-        sessions.filter(|_| self.cluster_level >= ClusterLevel::V0_5)
+        self.support.sessions.as_deref()
     }
 
     /// Returns true if this peer supports the leader that it follows.

@@ -258,7 +258,7 @@ mod tests {
             region_id: 2,
             peer_ids: vec![21, 150],
         };
-        let bytes: String = encode(NOW, vec![one]).iter().map(|byte| format!("{byte:02x}")).collect();
+        let bytes = hex::encode(encode(NOW, vec![one]));
         assert_eq!(bytes, "0a0408031004220c0a0a0a01661002 1a03159601".replace(' ', ""));
     }
 

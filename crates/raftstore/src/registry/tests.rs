@@ -113,7 +113,7 @@ fn merged_source_stays_while_target_needs_it() {
     registry.hold(target, PeerId(10), Some(range(1, "", "f", 7)));
     assert!(
         !registry.on_merged_away(source, target, 0),
-        "older releases do not report the merged version"
+        "a stored tombstone can lack the merged version"
     );
     assert!(registry.on_merged_away(source, target, 6), "the target is past the merge");
 }

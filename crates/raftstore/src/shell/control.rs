@@ -125,7 +125,7 @@ impl Shared {
         let stuck_ticks = self.watchdog.on_tick(now, election_ticks, self.log_queue.is_full());
         self.maybe_update_write_limit(now);
         let (beat, unreachable) = self.with_liveness(|liveness| {
-            liveness.set_progress(self.level.get(), stuck_ticks);
+            liveness.set_stuck_ticks(stuck_ticks);
             (liveness.on_tick(now, || self.registry.stores()), liveness.unreachable())
         });
         crate::metrics::SILENT.set(unreachable as i64);

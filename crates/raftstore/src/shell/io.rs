@@ -1,6 +1,6 @@
 //! Executes the I/O of the [`LogQueue`](super::log_queue::LogQueue), and reports the results to the peers.
 
-use base::{ClusterLevel, MonoTime, RegionId};
+use base::{MonoTime, RegionId};
 
 use super::Shared;
 use super::log_queue::Io;
@@ -39,10 +39,8 @@ pub(super) fn wait_written(shared: &Shared) -> bool {
 
 /// Writes the group's entries to the log.
 pub(super) fn append(shared: &Shared, group: &mut Io) -> Result<()> {
-    // Release 0.5.0 cannot recover from torn entries that another batch follows, so it needs a sync before the next write.
-    let sync = shared.level.get() < ClusterLevel::V0_6 && std::mem::take(&mut group.needs_sync);
     let started = MonoTime::now();
-    let written = shared.stall.appends.watch(|| shared.log.append(&mut group.batches, sync));
+    let written = shared.stall.appends.watch(|| shared.log.append(&mut group.batches));
     written.map_err(|source| Error::Log { act: "write", source })?;
     group.took += MonoTime::now().since(started);
     metrics::LOG_GROUP.observe(group.writes as f64);

@@ -34,7 +34,6 @@ pub(super) fn step_batch(shared: &Shared, ready: &Ready<Peer, Event>, messages: 
         metrics::EVENTS.observe(events.len() as f64);
         let cached_bytes = peer.cached_bytes();
         peer.set_memory_pressure(shared.memory.pressure());
-        peer.set_cluster_level(shared.level.get());
         // Read the clock after taking the events, because a lease must be checked at a time after the request arrived.
         let now = MonoTime::now();
         (started, steps) = (started.or(Some(now)), steps + 1);

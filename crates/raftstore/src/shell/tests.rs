@@ -133,7 +133,6 @@ fn start_store(net: &Arc<Net>, dir: &Path, id: u64, regions: &[Region]) -> RaftS
         store: StoreId(id),
         cluster: ClusterId(7),
         config,
-        level: SharedLevel::default(),
         entry_memory: ByteSize::mib(16),
         engine,
         log,

@@ -14,7 +14,6 @@ use engine::bulk::LoadId;
 use engine::disk::{self, Disk, PacedFile, Reservation};
 use engine::{Engine, Snapshot};
 use parking_lot::Mutex;
-use proto::ferrite_raft::snapshot_part::Part as WirePart;
 use proto::metapb::Region;
 use tracing::warn;
 
@@ -82,7 +81,6 @@ pub struct OutgoingSnapshot {
     region: Region,
     data: Arc<dyn Snapshot>,
     stored_bytes: u64,
-    may_compress: bool,
     /// The chunks' checksums from the first read.
     checksums: Mutex<Vec<u32>>,
 }
@@ -112,15 +110,6 @@ impl OutgoingSnapshot {
             chunk += 1;
             if chunk as u64 > first_chunk { give(part) } else { Ok(()) }
         })
-    }
-
-    /// Returns the smallest form of a part that the cluster level permits.
-    pub fn to_wire(&self, part: Part) -> WirePart {
-        if self.may_compress {
-            part.into_compressed_wire()
-        } else {
-            part.into_wire()
-        }
     }
 
     fn check_chunk(&self, chunk: usize, crc: u32) -> io::Result<()> {
@@ -203,7 +192,6 @@ impl FileSnapshots {
             region: job.region.clone(),
             data: job.data.clone(),
             stored_bytes,
-            may_compress: self.dir.loads.has_level_6(),
             checksums: Mutex::default(),
         });
         let mut made = self.made.lock();

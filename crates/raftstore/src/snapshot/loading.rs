@@ -7,7 +7,6 @@
 use std::io::{self, Write};
 use std::sync::{Arc, Weak};
 
-use base::ClusterLevel;
 use bytes::Bytes;
 use engine::bulk::{BulkWriter, LoadId};
 use engine::kv::{journal, region_range};
@@ -16,7 +15,6 @@ use parking_lot::Mutex;
 use proto::metapb::Region;
 
 use super::{Head, JOURNAL, Part, bad};
-use crate::data::records;
 
 /// The engine that holds the loads of a store's snapshots. There is none before the store's recovery, or after its end.
 #[derive(Debug, Default)]
@@ -52,15 +50,9 @@ impl Loads {
         engine.bulk_loader().map_or_else(Vec::new, |loader| loader.loads())
     }
 
-    /// Returns true if the store has recorded cluster level 6, which permits loads and compressed chunks.
-    pub fn has_level_6(&self) -> bool {
-        let level = self.engine().and_then(|engine| records::read_level(&*engine).ok());
-        level >= Some(ClusterLevel::V0_6)
-    }
-
-    /// Returns `None` if the whole snapshot must go into its file, because of the engine or the cluster level.
+    /// Returns `None` if the whole snapshot must go into its file, because no engine with bulk loads is attached.
     pub fn begin(&self, region: &Region) -> Option<Loading> {
-        let engine = self.engine().filter(|_| self.has_level_6())?;
+        let engine = self.engine()?;
         Some(Loading {
             region: region.clone(),
             writer: engine.bulk_loader()?.begin(),

@@ -84,7 +84,7 @@ impl Store {
         self.write_synced(&batch)
     }
 
-    /// Returns the branch of a merge source up to its prepare entry. Release 0.4.0 has recorded none.
+    /// Returns the branch of a merge source up to its prepare entry, if one is recorded.
     fn merged_branch(&self, id: RegionId, prepare: LogPosition) -> Result<Option<Branch>> {
         let in_log = lineage::branch(&self.log.lineage(id), prepare, prepare.index);
         if in_log.starts.is_empty() {

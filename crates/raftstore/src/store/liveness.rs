@@ -4,12 +4,11 @@
 //! their regions. Each peer is notified when a store becomes unreachable and when it returns (`peer::hibernate`). The module
 //! `links` decides that for each direction.
 //!
-//! From cluster level 5 on, they maintain the [sessions](crate::session) on which awake regions and leases rely too.
+//! The heartbeats maintain the [sessions](crate::session) on which awake regions and leases rely too.
 //!
-//! The heartbeats also report a disk that is slow, hung, almost full or full. The module `disks` has the rules for those.
+//! They also report a disk that is slow, hung, almost full or full. The module `disks` has the rules for those.
 //!
 //! A store whose engine is behind adds its write limit ([`engine::limiter`]), and the other stores' leaders slow down to it.
-//! Release 0.2.0 neither sends nor obeys one.
 
 mod disks;
 mod links;
@@ -18,7 +17,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use base::{ClusterLevel, MonoTime, PeerId, RegionId, StoreId};
+use base::{MonoTime, PeerId, RegionId, StoreId};
 use engine::limiter::Limit;
 use proto::metapb::Peer;
 
@@ -52,7 +51,6 @@ pub struct StoreLiveness {
     ticks: u64,
     /// The time of the last tick.
     ticked: MonoTime,
-    level: ClusterLevel,
     /// The stores that share a region with this one.
     neighbours: BTreeMap<StoreId, Link>,
     /// The other stores that send heartbeats.
@@ -89,7 +87,6 @@ impl StoreLiveness {
             timeout: config.election_timeout(),
             ticks: 0,
             ticked: MonoTime::default(),
-            level: ClusterLevel::default(),
             neighbours: BTreeMap::new(),
             guests: BTreeMap::new(),
             lacks_pd_since: None,
@@ -115,11 +112,10 @@ impl StoreLiveness {
         StoreLiveness { sessions, ..self }
     }
 
-    /// Sets the cluster level, and the consecutive ticks at which some peer could not be stepped. A session speaks for all peers,
-    /// so it is not renewed once one has been stuck for a whole tick.
-    pub fn set_progress(&mut self, level: ClusterLevel, stuck_ticks: u32) {
-        self.renews_sessions = level >= ClusterLevel::V0_5 && stuck_ticks <= 1;
-        self.level = level;
+    /// Sets the consecutive ticks at which some peer could not be stepped. A session speaks for all peers, so it is not renewed once
+    /// one has been stuck for a whole tick.
+    pub fn set_stuck_ticks(&mut self, stuck_ticks: u32) {
+        self.renews_sessions = stuck_ticks <= 1;
         if stuck_ticks > 1 {
             self.neighbours.values_mut().for_each(Link::forget_missed);
         }
@@ -264,7 +260,7 @@ impl StoreLiveness {
             let space = self.space(self.me);
             let sessions = self.sessions.as_ref().filter(|_| self.renews_sessions);
             let heartbeat = |(&to, link): (&StoreId, &Link)| RaftMessage {
-                misses_beats: self.shares_links() && link.is_silent(now, self.timeout),
+                misses_beats: link.is_silent(now, self.timeout),
                 lacks_pd: self.lacks_pd_since.is_some(),
                 session_beat: sessions.and_then(|sessions| sessions.beat(to, now)).map(Box::new),
                 write_rate_max: self.announced_limit.unwrap_or(0),

@@ -18,7 +18,7 @@ impl Workload {
 }
 
 impl Options {
-    /// Adds applications. Their stores serve change feeds, which also gives them the newest cluster level.
+    /// Adds applications. Their stores serve change feeds.
     pub(super) fn swarm_apps(seed: u64) -> Options {
         let rng = &mut Rng::stream(seed, "options of applications");
         let usual = Options::swarm_of(seed, Workload::under_apps(seed));

@@ -23,8 +23,9 @@ const STALLED_MERGE_SEEDS: u64 = 10;
 const SPLIT_SNAPSHOT_SEEDS: u64 = 10;
 /// One in this many seeds of feeds has mostly idle regions. A busy region rarely loses its leader while it hibernates.
 const IDLE_FEED_SEEDS: u64 = 5;
-/// Of this many consecutive seeds, the first [`SESSION_SEEDS`] have store sessions. The others run as during an upgrade.
-const LEVEL_SEEDS: u64 = 47;
+/// Of this many consecutive seeds, the first [`SESSION_SEEDS`] have store sessions. The others keep the regions'
+/// own heartbeats covered, to which every region falls back when a session ends.
+const SESSION_CYCLE_SEEDS: u64 = 47;
 const SESSION_SEEDS: u64 = 28;
 /// One in this many seeds of the basic workloads has the longest keys.
 const LONG_KEY_SEEDS: u64 = 41;
@@ -355,7 +356,7 @@ impl Options {
             merges: maybe(rng, 0.5, (500, 6_000), (1, 2)),
             crash_at_merge: *rng.pick(&[0.0, 0.05, 0.2]),
             stalls_merges: false,
-            has_sessions: seed % LEVEL_SEEDS < SESSION_SEEDS,
+            has_sessions: seed % SESSION_CYCLE_SEEDS < SESSION_SEEDS,
             hibernate_after: Duration::from_millis(*rng.pick(&[0, 200, 500, 1000])),
             turns_max: *Rng::stream(seed, "options of pacing").pick(&[1, 3, TURNS_MAX]),
             idle_periods: maybe(rng, 0.4, (1_000, 5_000), (1_000, 3_000)),

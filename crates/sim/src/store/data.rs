@@ -100,7 +100,6 @@ impl Data {
             .cloned()
             .collect();
         raftstore::store::write_ident(&*data.engine, CLUSTER, store).expect("write the store identity");
-        raftstore::store::raise_level(&*data.engine, base::ClusterLevel::NEWEST).expect("record the cluster level");
         raftstore::store::write_regions(&*data.engine, &*data.log, store, &mine).expect("write the initial regions");
         data
     }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use base::{ClusterLevel, MonoTime, RegionId, SharedLevel, Ts, runtime};
+use base::{MonoTime, RegionId, Ts, runtime};
 use engine::kv::{Context, Range, Reply, Tap, feed_state};
 use feed::{Leadership, Outbox};
 use futures::channel::mpsc;
@@ -56,13 +56,10 @@ impl FeedService {
             host: host.clone(),
             hibernating: Mutex::default(),
         });
-        let level = SharedLevel::default();
-        level.raise(ClusterLevel::NEWEST);
         let feeds = Feeds::new(Parts {
             cluster: CLUSTER,
             store: host.id(),
             api: options.api,
-            level,
             memory_bytes: MEMORY_BYTES,
             kv: Arc::new(host.clone()),
             engine: data.engine.clone(),

@@ -36,10 +36,6 @@ pub async fn serve(host: &Host, txn: &Txn, call: Call, flashback: Flashback) -> 
 }
 
 impl FlashbackHost for Host {
-    fn check_stores(&self, _: MonoTime) -> BoxFuture<'_, Result<()>> {
-        ready(Ok(())).boxed()
-    }
-
     fn split(&self, _: Context, _: Vec<Bytes>, _: MonoTime) -> BoxFuture<'_, Result<Vec<Region>>> {
         unreachable!("no region extends beyond the whole key space")
     }

@@ -17,7 +17,7 @@ impl Store {
         self.tick_engine(now, out);
         let registry = self.control.registry().clone();
         let stuck_ticks = self.count_stuck_ticks(now, out);
-        self.liveness.set_progress(self.options.raft_level, stuck_ticks);
+        self.liveness.set_stuck_ticks(stuck_ticks);
         let liveness_tick = self.liveness.on_tick(now, || registry.stores());
         if stuck_ticks <= self.config.election_ticks {
             liveness_tick

@@ -82,7 +82,6 @@ impl Store {
         let overlap = engine.running_compactions() >= 2;
         self.counts.add_many("compaction_pieces_overlapped", u64::from(overlap));
         if self.ticks.is_multiple_of(ENGINE_TICKS) {
-            // The SSTs that a store writes before this have the format of level 3, so runs mix the formats.
             engine.set_cluster_level(ClusterLevel::NEWEST);
             engine.tick().unwrap_or_else(|error| self.stop(&error));
             for (region, event) in self.integrity.shrinkage.check(&*self.data.engine, self.control.registry()) {

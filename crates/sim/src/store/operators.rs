@@ -52,11 +52,7 @@ impl Store {
                 capacity: DISK_BYTES,
                 available: DISK_BYTES / 2,
                 region_count: self.cells.len() as u32,
-                ferrite_links: if self.liveness.shares_links() {
-                    self.liveness.links()
-                } else {
-                    Vec::new()
-                },
+                ferrite_links: self.liveness.links(),
                 ..StoreStats::default()
             };
             out.send.push((Node::Pd, Message::StoreHeartbeat(Box::new(stats))));

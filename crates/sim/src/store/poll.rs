@@ -79,7 +79,6 @@ impl Store {
             if events.iter().any(is_early) {
                 self.counts.add("read_waited_for_commit_index");
             }
-            cell.peer.set_cluster_level(self.options.raft_level);
             let fx = cell.peer.step(now, events);
             work += fx.send.len();
             let mut entries = fx.writes.iter().flat_map(|write| &write.entries);

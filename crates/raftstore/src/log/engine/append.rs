@@ -35,7 +35,7 @@ impl EngineLog {
         Some(Encoded { batch, epoch })
     }
 
-    /// Appends the parts in order, each atomically. With `sync` they form one batch, as release 0.5.0 requires.
+    /// Appends the parts in order, each atomically. With `sync`, all are durable when this returns.
     pub(super) fn append_parts<'a>(
         &self,
         parts: impl Iterator<Item = (&'a [RaftWrite], Option<Encoded>)>,
@@ -48,7 +48,7 @@ impl EngineLog {
             // The key of an earlier epoch may have been retired, after a reseal that did not see these entries.
             match (encoded.filter(|encoded| encoded.epoch == self.keyring.epoch()), &mut joined) {
                 (Some(Encoded { batch, .. }), None) => joined = Some(batch),
-                (Some(Encoded { batch, .. }), Some(joined)) if !sync && batch.approximate_size() > JOINED_BYTES_MAX => {
+                (Some(Encoded { batch, .. }), Some(joined)) if batch.approximate_size() > JOINED_BYTES_MAX => {
                     self.write_joined(std::mem::replace(joined, batch), false)?;
                 }
                 (Some(Encoded { mut batch, .. }), Some(joined)) => {

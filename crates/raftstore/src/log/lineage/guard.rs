@@ -135,7 +135,7 @@ fn is_from_leader(message: &RaftMessage) -> bool {
     [MsgAppend as u32, MsgHeartbeat as u32, MsgSnapshot as u32].contains(&message.kind)
 }
 
-/// Returns true if an append has another term at a committed index. This needs no branch, which release 0.4.0 does not send.
+/// Returns true if an append has another term at a committed index. This needs no branch, which most appends lack.
 fn replaces_committed<T: Storage>(raft: &Raft<T>, message: &RaftMessage) -> bool {
     let log = &raft.raft_log;
     if message.kind != MsgAppend as u32 || message.index > log.committed {

@@ -65,8 +65,7 @@ fn a_prepared_batch_survives_the_retirement_of_its_key() {
     log.reseal().unwrap();
     retire(&log, &keyring);
     assert_eq!(keyring.ids().len(), 1);
-    log.append(&mut [old, prepared(&log, append(1, &[marked(7, 100)]))], true)
-        .unwrap();
+    log.append(&mut [old, prepared(&log, append(1, &[marked(7, 100)]))]).unwrap();
     assert_entries(&log, 1, 7, 100);
     assert!(!has_marker(dir.path()));
 }

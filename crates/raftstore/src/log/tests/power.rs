@@ -45,9 +45,11 @@ impl Writer<'_> {
         let batch = prepared(&*self.log, write);
         self.model.write(batch.writes(), true).unwrap();
         self.history.push(contents(&self.model));
-        self.log.append(&mut [batch], sync).unwrap();
         if sync {
+            self.log.write(batch.writes(), true).unwrap();
             self.progress.raise(state.term);
+        } else {
+            self.log.append(&mut [batch]).unwrap();
         }
     }
 

@@ -3,10 +3,9 @@
 use super::*;
 use crate::peer::ahead::{BYTES_MAX, ENTRIES_MAX};
 
-/// Returns a leader at cluster level 4. All three logs are synced up to index 6.
+/// Returns a leader whose group has three peers. All three logs are synced up to index 6.
 fn leader() -> Peer {
     let mut peer = lead_three_of_seed(1);
-    peer.set_cluster_level(ClusterLevel::V0_4);
     assert!(acknowledge(&mut peer, 3).is_empty());
     peer
 }
@@ -90,18 +89,12 @@ fn other_entries_and_the_writes_after_them_wait_for_the_leaders_sync() {
 }
 
 #[test]
-fn writes_wait_below_level_4_and_under_memory_pressure() {
-    let conditions: [fn(&mut Peer); 2] = [
-        |peer| peer.set_cluster_level(ClusterLevel::V0_3),
-        |peer| peer.set_memory_pressure(MemoryPressure::Low),
-    ];
-    for condition in conditions {
-        let peer = &mut leader();
-        condition(peer);
-        let (sync, applied) = replicate(peer, [write_of(put("a"))]);
-        assert!(applied.is_empty());
-        assert_eq!(applied_by(peer.step(START, [sync])), [(7, None)]);
-    }
+fn writes_wait_under_memory_pressure() {
+    let peer = &mut leader();
+    peer.set_memory_pressure(MemoryPressure::Low);
+    let (sync, applied) = replicate(peer, [write_of(put("a"))]);
+    assert!(applied.is_empty());
+    assert_eq!(applied_by(peer.step(START, [sync])), [(7, None)]);
 }
 
 #[test]

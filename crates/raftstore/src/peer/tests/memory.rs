@@ -5,29 +5,26 @@ use super::*;
 const LARGE: usize = 2 << 20;
 
 #[test]
-fn a_large_write_is_compressed_from_level_6_on_and_keeps_its_weight() {
-    for (level, is_compressed) in [(base::ClusterLevel::V0_5, false), (base::ClusterLevel::V0_6, true)] {
-        let mut peer = lead_three_of_seed(1);
-        peer.set_cluster_level(level);
-        let (cf, key, value) = (engine::Cf::Default, "k".into(), vec![0_u8; LARGE].into());
-        let changes = vec![Modify::Put { cf, key, value }];
-        let large = Event::Write {
-            ctx: ctx(),
-            changes: changes.clone(),
-            deadline: START + Duration::from_secs(1),
-            reply: Box::new(|_| ()),
-        };
-        let fx = peer.step(START, [large]);
-        let data = &fx.writes[0].entries[0].data;
-        assert_eq!(data.len() < LARGE / 100, is_compressed);
-        assert!(fx.send.iter().flat_map(|sent| &sent.entries).any(|entry| entry.data == data));
-        assert_eq!(
-            crate::command::decode(data).ok().and_then(crate::command::changes_of),
-            Some(changes)
-        );
-        assert!(crate::command::decode(&data.slice(..100)).is_err());
-        assert!(peer.cached_bytes().min(peer.compaction.log_bytes) > LARGE as u64);
-    }
+fn a_large_write_is_compressed_and_keeps_its_weight() {
+    let mut peer = lead_three_of_seed(1);
+    let (cf, key, value) = (engine::Cf::Default, "k".into(), vec![0_u8; LARGE].into());
+    let changes = vec![Modify::Put { cf, key, value }];
+    let large = Event::Write {
+        ctx: ctx(),
+        changes: changes.clone(),
+        deadline: START + Duration::from_secs(1),
+        reply: Box::new(|_| ()),
+    };
+    let fx = peer.step(START, [large]);
+    let data = &fx.writes[0].entries[0].data;
+    assert!(data.len() < LARGE / 100);
+    assert!(fx.send.iter().flat_map(|sent| &sent.entries).any(|entry| entry.data == data));
+    assert_eq!(
+        crate::command::decode(data).ok().and_then(crate::command::changes_of),
+        Some(changes)
+    );
+    assert!(crate::command::decode(&data.slice(..100)).is_err());
+    assert!(peer.cached_bytes().min(peer.compaction.log_bytes) > LARGE as u64);
 }
 
 #[test]

@@ -21,7 +21,6 @@ impl Stores {
             others: [2, 3].map(|store| sessions_of(store, 0)),
         };
         peer.set_sessions(stores.own.clone());
-        peer.set_cluster_level(ClusterLevel::V0_5);
         [2, 3].into_iter().for_each(|store| stores.beat(store, START));
         stores
     }

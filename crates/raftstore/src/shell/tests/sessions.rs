@@ -4,9 +4,6 @@ use super::*;
 
 /// Returns the first region's leader, once its lease outlasts what a region's own messages could have given it.
 fn leader_with_session_lease(cluster: &Cluster) -> RaftStore {
-    for store in cluster.stores() {
-        store.shared.level.raise(base::ClusterLevel::V0_5);
-    }
     let ctx = cluster.ctx(&regions(3)[0]);
     must("a lease after hibernation", || {
         let leader = threads::small_leader(cluster);

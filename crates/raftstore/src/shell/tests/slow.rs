@@ -71,7 +71,7 @@ impl RaftLog for Log {
         self.log.prepare(batch);
     }
 
-    fn append(&self, batches: &mut [WriteBatch], sync: bool) -> Result<()> {
+    fn append(&self, batches: &mut [WriteBatch]) -> Result<()> {
         if self.slow.load(Ordering::Relaxed) == self.store {
             crossbeam_channel::after(DELAY).recv().expect("the timer fires");
             let writes = batches.iter().flat_map(WriteBatch::writes);
@@ -79,7 +79,7 @@ impl RaftLog for Log {
             self.groups.lock().extend((!regions.is_empty()).then_some(regions.len()));
         }
         hang_while(&self.slow, BLOCK_WRITES, self.store);
-        self.log.append(batches, sync)
+        self.log.append(batches)
     }
 
     fn sync(&self) -> Result<()> {

@@ -172,14 +172,12 @@ fn a_leader_syncs_and_replicates_while_its_engine_write_blocks() {
     must("the leader to catch up", || cluster.holds(1, "e").then_some(()));
 }
 
-/// Below level 6, each append includes its sync.
 #[test]
-fn from_level_6_large_writes_are_appended_during_a_sync_and_acknowledged_after_the_next() {
+fn large_writes_are_appended_during_a_sync_and_acknowledged_after_the_next() {
     let cluster = Cluster::new(1, 1);
     let store = small_leader(&cluster);
-    cluster.net.slow.store(slow::BLOCK_SYNCS + 1, Ordering::Relaxed);
     cluster.must_put("x", "1");
-    store.shared.level.raise(base::ClusterLevel::V0_6);
+    cluster.net.slow.store(slow::BLOCK_SYNCS + 1, Ordering::Relaxed);
     let (sender, results) = crossbeam_channel::bounded(2);
     for key in ["b", "y"] {
         let last_index = || store.raft_log().peek(region_of(key)).map(|(_, last)| last);
@@ -197,7 +195,6 @@ fn from_level_6_large_writes_are_appended_during_a_sync_and_acknowledged_after_t
 #[test]
 fn log_erasure_covers_entries_that_are_applied_but_not_written() {
     let (cluster, region, mut puts) = (Cluster::new(3, 3), RegionId(1), 0_u32);
-    cluster.stores()[0].shared.level.raise(base::ClusterLevel::V0_4);
     let (written, end) = must("a put that is applied without an election", || {
         let leader = small_leader(&cluster);
         let term = || leader.led_in_term(region).map(|(_, term)| term);

@@ -2,14 +2,13 @@
 
 use std::path::Path;
 
-use base::{ByteSize, ClusterId, ClusterLevel, StoreId};
+use base::ByteSize;
 use engine::bulk::BulkLoader;
 use engine::disk::Disk;
 use engine::{EngineConfig, LsmEngine};
 use testkit::power::{self, Effort};
 
 use super::*;
-use crate::data::records;
 
 struct Receiver {
     disk: Disk,
@@ -18,14 +17,6 @@ struct Receiver {
 }
 
 impl Receiver {
-    fn create(dir: &Path, level: ClusterLevel) -> Receiver {
-        let receiver = Receiver::open(dir);
-        records::write_ident(&*receiver.engine, ClusterId(1), StoreId(1)).unwrap();
-        records::raise_level(&*receiver.engine, level).unwrap();
-        receiver.engine.set_cluster_level(level);
-        receiver
-    }
-
     /// A column family of 16 KiB gets SSTs, and the long values of [`filled`] get blob files.
     fn open(dir: &Path) -> Receiver {
         let config = EngineConfig {
@@ -36,6 +27,7 @@ impl Receiver {
         };
         let disk = Disk::new(dir);
         let engine = Arc::new(LsmEngine::open_inline_on(&disk, &dir.join("engine"), &config).unwrap());
+        engine.set_cluster_level(base::ClusterLevel::NEWEST);
         let snapshots = FileSnapshots::open_on(&disk, &dir.join("snapshots"), ByteSize::mib(8)).unwrap();
         snapshots.attach(&(engine.clone() as Arc<dyn Engine>));
         Receiver { disk, engine, snapshots }
@@ -48,7 +40,7 @@ impl Receiver {
         let _kept = self.snapshots.generate(&Generate { key, region, data });
         let made = self.snapshots.made(key).unwrap();
         made.read(0, &mut |part| {
-            let wire = made.to_wire(part);
+            let wire = part.into_compressed_wire();
             bytes += wire.encoded_len();
             receiving.part(&Part::from_wire(wire)?)
         })?;
@@ -87,15 +79,18 @@ fn sizes(dir: &Path, name: &str) -> Vec<u64> {
 }
 
 #[test]
-fn from_level_6_on_a_snapshot_is_compressed_and_written_once() {
+fn a_snapshot_is_compressed_and_written_once_unless_it_has_no_load() {
     let (source, mut batch) = (filled(1000), Batch::new());
     let (key, ts, value) = ("k1".into(), base::Ts(5), Some(vec![1; 20_000].into()));
     let (key, value) = journal::Entry { key, ts, value }.encode();
     batch.put(journal::CF, key.clone(), value.clone());
     source.write(batch).unwrap();
-    for (level, is_new) in [(ClusterLevel::V0_5, false), (ClusterLevel::V0_6, true)] {
+    for has_load in [false, true] {
         let dir = tempfile::tempdir().unwrap();
-        let receiver = Receiver::create(dir.path(), level);
+        let mut receiver = Receiver::open(dir.path());
+        if !has_load {
+            receiver.snapshots = FileSnapshots::open_on(&receiver.disk, &dir.path().join("snapshots"), ByteSize::mib(8)).unwrap();
+        }
         let (receiving, wire_bytes) = receiver.stream(&source).unwrap();
         receiving.finish().unwrap();
         let file_bytes = sizes(dir.path(), "snapshots")[0];
@@ -103,7 +98,11 @@ fn from_level_6_on_a_snapshot_is_compressed_and_written_once() {
         receiver.install();
         let install_bytes = (1 << 30) - receiver.disk.free_bytes().unwrap();
         let are_small = [wire_bytes < 100_000, file_bytes < 100, install_bytes < 2000];
-        assert_eq!(are_small, [is_new; 3], "{wire_bytes}, {file_bytes}, {install_bytes}");
+        assert_eq!(
+            are_small,
+            [true, has_load, has_load],
+            "{wire_bytes}, {file_bytes}, {install_bytes}"
+        );
         assert_eq!(receiver.engine.get(journal::CF, &key).unwrap().unwrap(), value);
         journal::clear(&*receiver.engine, &region_range(&region())).unwrap();
         receiver.must_have(&source);
@@ -113,7 +112,7 @@ fn from_level_6_on_a_snapshot_is_compressed_and_written_once() {
 #[test]
 fn a_small_region_changes_no_manifest() {
     let (dir, source) = (tempfile::tempdir().unwrap(), filled(10));
-    let receiver = Receiver::create(dir.path(), ClusterLevel::V0_6);
+    let receiver = Receiver::open(dir.path());
     let manifest = || std::fs::read(dir.path().join("engine/MANIFEST")).unwrap();
     let before = manifest();
     receiver.receive(&source);
@@ -125,7 +124,7 @@ fn a_small_region_changes_no_manifest() {
 #[test]
 fn abandoned_duplicate_and_oversized_snapshots_leave_nothing() {
     let (dir, source) = (tempfile::tempdir().unwrap(), filled(1000));
-    let receiver = Receiver::create(dir.path(), ClusterLevel::V0_6);
+    let receiver = Receiver::open(dir.path());
     drop(receiver.stream(&source).unwrap());
     receiver.receive(&source);
     receiver.receive(&source);
@@ -143,7 +142,7 @@ fn abandoned_duplicate_and_oversized_snapshots_leave_nothing() {
 #[test]
 fn malformed_chunks_are_rejected() {
     let dir = tempfile::tempdir().unwrap();
-    let receiver = Receiver::create(dir.path(), ClusterLevel::V0_6);
+    let receiver = Receiver::open(dir.path());
     let chunk = |cf, key: &str| Part::chunk(cf, format!("\0\0\0\x02{key}\0\0\0\0").into());
     for (last, defect) in [
         (chunk(Cf::Lock, "k1"), "do not ascend"),
@@ -164,7 +163,7 @@ fn malformed_chunks_are_rejected() {
 #[test]
 fn an_installation_can_be_repeated_after_a_cut_at_any_sync() {
     let (dir, source) = (tempfile::tempdir().unwrap(), filled(20));
-    let receiver = Receiver::create(dir.path(), ClusterLevel::V0_6);
+    let receiver = Receiver::open(dir.path());
     receiver.receive(&filled(30));
     receiver.install();
     receiver.snapshots.remove(KEY);

@@ -10,8 +10,6 @@
 //! - A store that reaches no member of PD gets no timestamps, so it leaves its leaderships to one that does. It first waits for
 //!   [`PD_ADVANTAGE`], because all stores notice an outage of PD, and its end, at slightly different times.
 //!
-//! Below cluster level 6, heartbeats carry none of this, and a store knows only its inbound links.
-//!
 //! # Example
 //!
 //! A firewall closes store 3's port at 0 s. From 1 s on, its heartbeats say that it hears nobody. At 2 s, stores 1 and 2 count it as
@@ -19,7 +17,7 @@
 
 use std::time::Duration;
 
-use base::{ClusterLevel, MonoTime, StoreId};
+use base::{MonoTime, StoreId};
 use proto::pdpb::StoreLink;
 use raft::eraftpb::MessageType;
 
@@ -92,15 +90,7 @@ impl StoreLiveness {
 
     /// Sets whether this store reaches PD through no member.
     pub fn set_lacks_pd(&mut self, lacks_pd: bool) {
-        self.lacks_pd_since = self
-            .lacks_pd_since
-            .or(Some(self.ticked))
-            .filter(|_| lacks_pd && self.shares_links());
-    }
-
-    /// Whether the cluster level lets heartbeats carry the state of links.
-    pub fn shares_links(&self) -> bool {
-        self.level >= ClusterLevel::V0_6
+        self.lacks_pd_since = self.lacks_pd_since.or(Some(self.ticked)).filter(|_| lacks_pd);
     }
 
     /// Whether `store` counts as cut off from PD. While this store is, so is every store without a lasting advantage.
@@ -114,7 +104,7 @@ impl StoreLiveness {
 
     pub(super) fn on_guest_beat(&mut self, store: StoreId, beat: &RaftMessage, now: MonoTime) {
         let has_room = self.guests.len() < GUESTS_MAX || self.guests.contains_key(&store);
-        if beat.kind != REPLY && has_room && self.shares_links() {
+        if beat.kind != REPLY && has_room {
             self.guests
                 .entry(store)
                 .or_insert_with(|| Link::new(now))

@@ -27,16 +27,8 @@ fn agreement(peer: &Peer, from: u64) -> Event {
     hibernate_message(peer, from, peer.last_index(), true)
 }
 
-fn agreement_of_old_release(peer: &Peer, from: u64) -> Event {
-    let Event::Raft(mut message) = agreement(peer, from) else {
-        unreachable!("a raft message")
-    };
-    message.hibernate.as_mut().expect("an agreement").supports_partial = false;
-    Event::Raft(message)
-}
-
 /// Returns a leader that has hibernated with both followers.
-fn hibernated_leader(agreement: fn(&Peer, u64) -> Event) -> (Peer, MonoTime) {
+fn hibernated_leader() -> (Peer, MonoTime) {
     let mut peer = lead_three();
     let (now, _) = run_until_request(&mut peer, START, &[2, 3]);
     let agreements = [agreement(&peer, 2), agreement(&peer, 3)];
@@ -114,7 +106,7 @@ fn hibernated_leader_probes_an_absent_follower() {
 
 #[test]
 fn hibernated_leader_reports_a_down_peer_and_wakes_only_without_a_quorum() {
-    let (mut peer, now) = hibernated_leader(agreement);
+    let (mut peer, now) = hibernated_leader();
     let fx = peer.step(now + Duration::from_secs(100), [Event::StoreUnreachable(THIRD)]);
     assert!(fx.activity.is_none() && fx.report.is_none() && fx.send.is_empty());
     let now = now + Duration::from_secs(121);
@@ -127,16 +119,6 @@ fn hibernated_leader_reports_a_down_peer_and_wakes_only_without_a_quorum() {
     let _woke = peer.step(now, [Event::Turn]);
     assert!(tick_until_hibernation(&mut peer, now, LONG).1.is_none());
     assert!(!peer.is_leader());
-}
-
-#[test]
-fn follower_of_old_release_prevents_partial_hibernation() {
-    let (mut peer, now) = leader_without_third();
-    let agreed = agreement_of_old_release(&peer, 2);
-    assert_eq!(peer.step(now, [agreed]).activity, None);
-
-    let (mut peer, now) = hibernated_leader(agreement_of_old_release);
-    assert_eq!(peer.step(now, [Event::StoreUnreachable(THIRD)]).activity, Some(Queued));
 }
 
 #[test]

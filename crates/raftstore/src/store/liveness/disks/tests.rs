@@ -157,7 +157,6 @@ fn a_peer_that_no_longer_asks_for_its_removal_counts_again() {
     assert!(liveness.withholds(&region(), &put()));
 }
 
-/// Release 0.3.0 sets neither field.
 #[test]
 fn a_snapshot_without_a_description_keeps_the_reserve() {
     let admit = |space| admit_snapshot(space, &RaftMessage::default(), || 100);

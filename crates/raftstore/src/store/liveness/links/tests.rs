@@ -15,11 +15,9 @@ struct Pair {
 }
 
 impl Pair {
-    fn at(level: ClusterLevel) -> Pair {
-        let mut stores = [1, 2].map(|id| StoreLiveness::new(StoreId(id), &Config::default()));
-        stores.iter_mut().for_each(|store| store.set_progress(level, 0));
+    fn new() -> Pair {
         Pair {
-            stores,
+            stores: [1, 2].map(|id| StoreLiveness::new(StoreId(id), &Config::default())),
             is_cut: [false; 2],
             has_region: [true; 2],
             now: MonoTime(1),
@@ -56,7 +54,7 @@ impl Pair {
 
 #[test]
 fn both_stores_learn_the_direction_of_a_broken_link() {
-    let mut pair = Pair::at(ClusterLevel::V0_6);
+    let mut pair = Pair::new();
     for (is_cut, reports) in [
         ([true, false], [(false, true), (true, false)]),
         ([true, true], [(true, false), (true, false)]),
@@ -71,21 +69,8 @@ fn both_stores_learn_the_direction_of_a_broken_link() {
 }
 
 #[test]
-fn nothing_is_shared_before_the_upgrade_is_finished() {
-    let mut pair = Pair::at(ClusterLevel::V0_5);
-    pair.is_cut[0] = true;
-    pair.stores[0].set_lacks_pd(true);
-    pair.run(10);
-    assert_eq!(
-        (pair.reports(), pair.unreachable()),
-        ([Some((false, false)), Some((true, false))], [0, 1])
-    );
-    assert!(!pair.stores[0].is_impaired());
-}
-
-#[test]
 fn a_store_without_the_region_replies_until_the_heartbeats_end() {
-    let mut pair = Pair::at(ClusterLevel::V0_6);
+    let mut pair = Pair::new();
     pair.has_region[1] = false;
     pair.run(5);
     assert_eq!(pair.reports(), [Some((false, false)); 2]);
@@ -105,7 +90,7 @@ fn leaderships_leave_a_store_without_pd_only_if_another_keeps_reaching_it() {
         peers: vec![peer(1), peer(2)],
         ..Region::default()
     };
-    let mut pair = Pair::at(ClusterLevel::V0_6);
+    let mut pair = Pair::new();
     pair.run(10);
     // PD fails and returns. Store 1 is the first to notice the failure, and never reaches PD again.
     for (other_lacks_pd, seconds, successor) in [
