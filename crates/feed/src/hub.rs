@@ -17,7 +17,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use base::{MonoTime, RegionId, SharedLevel, StoreId, Ts, WallTime};
+use base::{MonoTime, RegionId, StoreId, Ts, WallTime};
 use engine::Engine;
 use engine::kv::{self, AppliedBatch, Tap};
 use proto::ferrite_feed::Feed;
@@ -166,7 +166,6 @@ pub struct Effects {
 /// The dependencies of a hub.
 pub struct Parts {
     pub store: StoreId,
-    pub level: SharedLevel,
     pub engine: Arc<dyn Engine>,
     pub tap: Arc<Tap>,
     pub quota: Arc<Quota>,

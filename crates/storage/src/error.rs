@@ -11,7 +11,7 @@
 //!   ([`WireError::for_unary`]). An exceeded deadline should not be retried. It is always `ServerIsBusy`, with the text that the
 //!   Go client matches.
 //! - `FlashbackInProgress`: the Go client ends the request, and TiDB loads its schema from before the flashback.
-//! - A key error sets exactly one field, except that `TxnLockNotFound` also sets `retryable`, whose text older clients match.
+//! - A key error sets exactly one field, except that `TxnLockNotFound` also sets `retryable`, whose text TiKV's clients match.
 //!
 //! A region error promises that the write has not taken effect and never will. Most clients do not know TiKV's
 //! `UndeterminedResult`, and read it as that promise too. An unknown outcome is therefore [`WireError::Undetermined`], which
@@ -76,7 +76,7 @@ impl From<transaction::Error> for WireError {
 
 /// The text for an exceeded deadline. The Go client matches it.
 const DEADLINE: &str = "deadline is exceeded";
-/// The text for an unknown outcome. Released clients match it.
+/// The text for an unknown outcome. Programs that use TiKV's clients match its first words, as the manual tells them to.
 pub const UNDETERMINED: &str = "result is undetermined: the write may or may not have taken place";
 
 /// Converts the error of a raw request. Logs the errors that need an operator's attention.
@@ -120,7 +120,6 @@ pub fn of_transaction(error: transaction::Error) -> WireError {
         E::ApiVersion { .. } => WireError::text(ErrorCode::ApiVersionMismatch, error),
         E::NoTransactions => WireError::text(ErrorCode::NoTransactions, error),
         E::KeyMode => WireError::text(ErrorCode::MissingKeyspace, error),
-        E::Level(_) => WireError::text(ErrorCode::LevelTooLow, error),
         E::Flashback(_) | E::Panicked(_) | E::LimitExceeded(_) | E::InvertedRange => WireError::Text(error.to_string()),
     }
 }
@@ -299,30 +298,26 @@ fn busy(reason: &str) -> errorpb::ServerIsBusy {
 
 #[cfg(test)]
 mod tests {
-    use base::{ClusterLevel, Ts};
+    use base::Ts;
     use proto::ferrite_raft::Cause;
 
     use super::*;
 
-    /// Checks the code that current clients read, and the wording that released ones match.
     fn assert_code(error: impl Into<WireError>, code: ErrorCode) {
         let message = match error.into() {
             WireError::Text(text) => text,
             WireError::Key(error) => error.abort,
             other => panic!("expected an error text, got {other:?}"),
         };
-        let (text, attached) = ErrorCode::detach(&message);
-        assert_eq!((attached, ErrorCode::decode(text)), (Some(code), code), "{message}");
+        assert_eq!(ErrorCode::detach(&message).1, Some(code), "{message}");
     }
 
     #[test]
-    fn errors_have_a_code_and_their_released_wording() {
+    fn errors_have_a_code() {
         use transaction::Error as E;
         let (ts, at, cause) = (Ts(1), Ts(2), Cause::Restore);
         let (store, request) = ("V1", 2);
         let disk_full = || engine::Error::DiskFull { dir: "data".into() };
-        let level = ClusterLevel::V0_5.require(ClusterLevel::V0_6, "a feature");
-        assert_code(E::Level(level.expect_err("a lower level")), ErrorCode::LevelTooLow);
         assert_code(E::ApiVersion { store, request }, ErrorCode::ApiVersionMismatch);
         assert_code(E::NoTransactions, ErrorCode::NoTransactions);
         assert_code(E::KeyMode, ErrorCode::MissingKeyspace);
@@ -350,6 +345,30 @@ mod tests {
         ] {
             assert_code(E::Txn(error), code);
         }
+    }
+
+    #[test]
+    fn errors_keep_the_words_that_users_of_tikv_clients_match() {
+        let (start_ts, key) = (Ts(1), || txn::Key::from_user(b"k"));
+        for (error, words) in [
+            (
+                txn::Error::PessimisticLockNotFound { start_ts, key: key() },
+                "PessimisticLockNotFound",
+            ),
+            (
+                txn::Error::PessimisticLockRolledBack { start_ts, key: key() },
+                "PessimisticLockRolledBack",
+            ),
+            (txn::Error::LockKindMismatch { start_ts, key: key() }, "LockTypeNotMatch"),
+        ] {
+            let abort = key_error(error).abort;
+            assert!(abort.starts_with(words), "{abort}");
+        }
+        let swap = of_region(kv::Error::Deadline, OpKind::Swap);
+        assert!(
+            matches!(&swap, WireError::Text(text) if text.starts_with("result is undetermined")),
+            "{swap:?}"
+        );
     }
 
     #[test]

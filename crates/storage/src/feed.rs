@@ -2,20 +2,19 @@
 //!
 //! Appliers, sessions and tasks post events to the `Inbox`, which never makes them wait. One task steps the hub, on a thread that
 //! may block. `check` confirms leaders for resolved timestamps, `scans` runs incremental scans, `journal` maintains the raw
-//! journal, `breaks` maintains the breaks in history, and [`upgrade`] waits for the stores of older releases.
+//! journal, and `breaks` maintains the breaks in history.
 
 mod breaks;
 mod check;
 mod journal;
 mod scans;
 mod session;
-pub mod upgrade;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use base::{ClusterId, RegionId, SharedLevel, StoreId, Ts, WallTime, runtime};
+use base::{ClusterId, RegionId, StoreId, Ts, WallTime, runtime};
 use bytes::Bytes;
 use engine::Engine;
 use engine::kv::{self, Kv, Reply, Tap, feed_state};
@@ -59,7 +58,6 @@ pub struct Parts {
     pub cluster: ClusterId,
     pub store: StoreId,
     pub api: ApiVersion,
-    pub level: SharedLevel,
     /// The limit on unsent events. Tracked locks, and batches that wait for the hub, may each use as much again.
     pub memory_bytes: usize,
     pub kv: Arc<dyn Kv>,
@@ -119,10 +117,8 @@ impl Feeds {
         ));
         parts.raw.set_stamper(stamper.clone());
         parts.txn.set_stamper(stamper.clone());
-        parts.txn.set_level(parts.level.clone());
         let hub = Hub::new(feed::Parts {
             store: parts.store,
-            level: parts.level.clone(),
             engine: parts.engine.clone(),
             tap: parts.tap.clone(),
             quota: quota.clone(),

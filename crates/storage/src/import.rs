@@ -27,7 +27,7 @@ use bytes::Bytes;
 use engine::kv::claims::Target;
 use engine::kv::{self, Kv, Range, Reply, view};
 use engine::staging::{self, Pin, Staged, Staging, Summary};
-use futures::future::{self, BoxFuture, join_all};
+use futures::future::{BoxFuture, join_all};
 use parking_lot::Mutex;
 use proto::ferrite_raft::{Ingest, PinRequest, StagedFile};
 use proto::import_sstpb::SstMeta;
@@ -118,10 +118,6 @@ pub trait Replication: Send + Sync {
     fn pin(&self, request: PinRequest, deadline: MonoTime) -> BoxFuture<'_, std::result::Result<(), Status>>;
     /// Proposes the command, and replies once it is applied on this store.
     fn propose(&self, ctx: &kv::Context, ingest: Ingest, reply: Reply<()>);
-    /// Whether a store is known to catch up if it lacks a file. A store of release 0.2.0 exits instead.
-    fn tolerates_missing_files(&self, _store: StoreId, _deadline: MonoTime) -> BoxFuture<'_, bool> {
-        Box::pin(future::ready(true))
-    }
 }
 
 /// What ingestion runs on.
@@ -362,11 +358,10 @@ impl Importer {
         let Err(status) = self.parts.replication.pin(request, deadline).await else {
             return Ok(());
         };
-        let reason = match status.code() {
-            Code::ResourceExhausted => return Err(Error::not_proposed(kv::Error::DiskFull { store: store.0 })),
-            Code::Unimplemented => "its version does not support ingestion; upgrade it".to_owned(),
-            _ => status.message().to_owned(),
-        };
+        if status.code() == Code::ResourceExhausted {
+            return Err(Error::not_proposed(kv::Error::DiskFull { store: store.0 }));
+        }
+        let reason = status.message().to_owned();
         Err(Error::Replica { store, reason })
     }
 

@@ -242,12 +242,12 @@ pub struct Prewrite {
     /// writes while it runs. A later flush replaces the writes of an earlier one.
     pub generation: u64,
     /// Marks writes that a change feed may omit, such as those of TiCDC itself, or is zero. It is stored in the locks and commit
-    /// records, so it must be zero below cluster level 4.
+    /// records.
     pub txn_source: u64,
     /// Set for a one-step commit, which is a 1PC at a timestamp at which these reads still hold.
     pub reads: Option<Box<ReadSet>>,
     /// Unless this is zero, the transaction never commits a key after another one has committed that key above this timestamp. It
-    /// is stored in the locks, so it must be zero below cluster level 6.
+    /// is stored in the locks.
     pub conflicts_after: Ts,
 }
 
@@ -271,8 +271,6 @@ pub enum Op {
     /// version, and has no lock or conflicting record above it. So it never fails a prewrite.
     Expire {
         commit_ts: Ts,
-        /// Whether the cluster level allows [`Write::is_expiry`](crate::Write::is_expiry).
-        is_marked: bool,
     },
 }
 
@@ -294,7 +292,7 @@ impl Op {
 pub struct Mutation {
     pub key: Key,
     pub op: Op,
-    /// Only a put or an insert has one, and only from cluster level 4 on.
+    /// Only a put or an insert has one.
     pub ttl: Ttl,
     /// Unless this is zero, the transaction relies on the value that the key had then, and must commit before that expires.
     pub read_ts: Ts,

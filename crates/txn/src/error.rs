@@ -1,6 +1,4 @@
 //! [`Error`]: why a transactional request failed.
-//!
-//! Released clients match the wording of some of these messages; see `proto::error_code`.
 
 use base::Ts;
 use bytes::Bytes;
@@ -110,21 +108,19 @@ pub enum Error {
     #[error("timestamp {ts} is in the future (the limit is {limit}): use a timestamp issued by PD")]
     TsTooLarge { ts: Ts, limit: Ts },
     /// GC may have removed versions that the transaction or snapshot needs.
-    // Released clients match "begin anew" to classify this error as retryable in a new transaction.
-    #[error("timestamp {ts} is older than the GC safe point {safe_point}: begin anew with a newer timestamp")]
+    #[error("timestamp {ts} is older than the GC safe point {safe_point}: start a new transaction, or read at a newer timestamp")]
     BelowSafePoint { ts: Ts, safe_point: Ts },
     /// A break in history has changed the keys without leaving versions.
-    // Released clients match "changed their history" or "begin anew", after which they run a transaction again.
     #[error(
-        "the keys cannot be read at timestamp {ts}, because {cause} at {at} has changed their history: begin anew with a newer \
-         timestamp"
+        "the keys cannot be read at timestamp {ts}, because {cause} at {at} has changed their history: start a new \
+         transaction, or read at a newer timestamp"
     )]
     BrokenHistory { ts: Ts, cause: Cause, at: Ts },
     /// The request contradicts itself.
     #[error("bad request: {reason}")]
     Invalid { reason: &'static str },
     /// A stored key, lock or record is corrupt or has an unknown format.
-    #[error("stored {what} is damaged")]
+    #[error("stored {what} is corrupt")]
     Corrupt { what: &'static str },
     /// The region could not serve the request. If `proposed` is true, a write was in flight and its outcome may be unknown.
     #[error("region is unavailable")]

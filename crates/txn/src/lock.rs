@@ -32,7 +32,7 @@ pub struct Lock {
     pub ttl_ms: u64,
     /// The value of a put, if it is short.
     pub short_value: Option<Bytes>,
-    /// The commit converts this to the [expiry](base::expiry) of a put. It can be a duration only from cluster level 5 on.
+    /// The commit converts this to the [expiry](base::expiry) of a put.
     pub value_ttl: Ttl,
     /// Zero in optimistic transactions.
     pub for_update_ts: Ts,
@@ -40,7 +40,7 @@ pub struct Lock {
     pub txn_size: u64,
     /// The transaction cannot commit below this timestamp. Zero if not set.
     pub min_commit_ts: Ts,
-    /// Readers wait for a while instead of pushing `min_commit_ts`. Only from cluster level 5 on.
+    /// Readers wait for a while instead of pushing `min_commit_ts`.
     pub stops_pushes: bool,
     /// See [`Prewrite::conflicts_after`](crate::command::Prewrite::conflicts_after).
     pub conflicts_after: Ts,

@@ -36,9 +36,9 @@ pub struct Write {
     pub protected: bool,
     /// See [`Prewrite::txn_source`](crate::command::Prewrite::txn_source). Zero in a rollback record.
     pub txn_source: u64,
-    /// Only a put has one, and only from cluster level 4 on.
+    /// Only a put has one.
     pub expires_at: Expiry,
-    /// Marks the sweep's delete of an expired value, from cluster level 5 on.
+    /// Marks the sweep's delete of an expired value.
     pub is_expiry: bool,
 }
 

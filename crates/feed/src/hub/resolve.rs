@@ -60,7 +60,7 @@ impl Hub {
 
     pub(super) fn on_accepts_idle_set(&mut self, id: StreamId) {
         if let Some(stream) = self.streams.get_mut(&id) {
-            stream.on_idle_set_accepted(self.parts.level.get());
+            stream.on_idle_set_accepted();
         }
     }
 
@@ -159,7 +159,7 @@ impl Hub {
                 ts: ts.0,
                 request_id,
                 raw,
-                offers_idle_set: stream.is_offered_idle_set(self.parts.level.get()),
+                offers_idle_set: stream.is_offered_idle_set(),
                 idle_set: None,
             });
         }

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use base::{ClusterLevel, MonoTime, RegionId, Ts};
+use base::{MonoTime, RegionId, Ts};
 use proto::cdcpb::event::Event as Payload;
 use proto::cdcpb::{IdleSetChange, ResolvedTs};
 
@@ -81,13 +81,13 @@ impl Stream {
         }
     }
 
-    pub fn is_offered_idle_set(&self, level: ClusterLevel) -> bool {
-        level >= ClusterLevel::V0_6 && self.dialect.has_extensions && !self.dialect.is_multiplexed && !self.has_accepted_idle_set
+    pub fn is_offered_idle_set(&self) -> bool {
+        self.dialect.has_extensions && !self.dialect.is_multiplexed && !self.has_accepted_idle_set
     }
 
     /// The consumer's copy starts empty, so all members join again.
-    pub fn on_idle_set_accepted(&mut self, level: ClusterLevel) {
-        if self.is_offered_idle_set(level) {
+    pub fn on_idle_set_accepted(&mut self) {
+        if self.is_offered_idle_set() {
             self.has_accepted_idle_set = true;
             self.idle.iter_mut().for_each(|set| set.joining.append(&mut set.members));
         }

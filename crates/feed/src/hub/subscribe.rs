@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use base::{MonoTime, RegionId, Ts};
 use engine::kv::{self, FeedState, RegionSnapshot, RegionView, region_range};
-use engine::{Cf, Snapshot, keys, staging};
+use engine::{Snapshot, staging};
 use proto::cdcpb::event::{Event as Payload, Row};
 use tracing::{debug, warn};
 
@@ -202,10 +202,6 @@ impl Hub {
 
     /// Checks that `snapshot` has every change above the checkpoint, and returns the rows of the breaks among them.
     fn read_history(&self, snapshot: &dyn Snapshot, subscribed: &Registration, dialect: Dialect) -> Result<Vec<Row>, Error> {
-        if dialect.has_extensions && !subscribed.is_raw && snapshot.get(Cf::Local, keys::FEED_UPGRADE)?.is_some() {
-            let reason = "change feeds start once all stores run release 0.3.0 or later; upgrade or remove the others";
-            return Err(kv::Error::Busy { reason }.into());
-        }
         let (range, checkpoint) = (&subscribed.range, subscribed.checkpoint);
         let state = FeedState::read_with_store_events(snapshot, subscribed.region, range)?;
         // A store raises its safe point before it removes anything, so this covers what the snapshot lacks.

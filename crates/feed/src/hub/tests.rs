@@ -49,7 +49,6 @@ impl Fixture {
             outbox: Outbox::new(quota.clone()),
             hub: Hub::new(Parts {
                 store: StoreId(1),
-                level: SharedLevel::default(),
                 engine,
                 tap: Arc::default(),
                 quota,
@@ -515,13 +514,6 @@ fn a_lock_that_follows_a_range_deletion_in_its_batch_holds_the_resolved_ts() {
     let applied = fixture.write(vec![deletion], lock("b", Ts(20)));
     fixture.step(applied);
     assert_eq!(fixture.resolve(30), ["1 DeleteRange a..e@10", "0 resolved 19"]);
-}
-
-#[test]
-fn subscriptions_wait_for_the_end_of_an_upgrade() {
-    let mut fixture = Fixture::new(FERRITE);
-    fixture.apply(|batch| batch.put(Cf::Local, keys::FEED_UPGRADE, ""));
-    assert_eq!(fixture.subscribe(from(1, 5)), ["1 busy"]);
 }
 
 #[test]

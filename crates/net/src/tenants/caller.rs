@@ -13,7 +13,7 @@ use super::{Registry, Rights, Rules};
 use crate::audit::Auditor;
 
 /// Marks a forwarded request, and names its caller as `NAME,NAME@ADDRESS` with the names in hexadecimal. It is believed only from
-/// a peer. A PD member of release 0.2.0 overwrites the value with `1`, so what it forwards has no name and therefore no rights.
+/// a peer. A value without a name gives no rights.
 pub const FORWARDED: HeaderName = HeaderName::from_static("ferrite-forwarded");
 
 /// Accompanies [`FORWARDED`] with the rest of the caller's certificate, as `AUTHORITY,SERIAL,ISSUED_MS`.
@@ -170,7 +170,7 @@ impl Caller {
         if let Some(identity) = &self.0 {
             for (at, name) in identity.names.iter().enumerate() {
                 value.extend((at > 0).then_some(','));
-                name.bytes().for_each(|byte| _ = write!(value, "{byte:02x}"));
+                value.push_str(&hex::encode(name));
             }
             value.extend(["@", &identity.address]);
         }
@@ -283,6 +283,5 @@ impl fmt::Display for Identity {
 }
 
 fn from_hex(text: &str) -> Option<String> {
-    let byte = |at| u8::from_str_radix(text.get(at..at + 2)?, 16).ok();
-    String::from_utf8((0..text.len()).step_by(2).map(byte).collect::<Option<_>>()?).ok()
+    String::from_utf8(hex::decode(text).ok()?).ok()
 }

@@ -2,7 +2,7 @@
 //!
 //! An update is a stamped write, so no resolved timestamp passes it before the subscriptions have learned of it.
 
-use base::{ClusterLevel, MonoTime, Ts, runtime};
+use base::{MonoTime, Ts, runtime};
 use engine::Batch;
 use engine::kv::feed_state::{Change, Progress};
 use engine::kv::{self, FeedState, Range, SnapshotRef, breaks, region_range, view};
@@ -34,11 +34,7 @@ impl Feeds {
         };
         let update = BreakUpdate { start, end, ..update };
         if state.progress_of(&update) == Progress::Needed {
-            // A claim proves that the cluster has the level, even if this store has not learned it yet.
             let releases = matches!(update.action(), Action::EndRestore | Action::Unfence);
-            if !releases && self.parts.level.get() < ClusterLevel::V0_4 {
-                return Ok(Outcome::Unsupported);
-            }
             if !releases && state.claim_count() >= CLAIMS_MAX {
                 let reason = "the region has too many unfinished restores and fences; finish or forget their jobs";
                 return Err(kv::Error::Busy { reason });

@@ -20,8 +20,7 @@ use super::{CATCH_UP_TIMEOUT, Error, Importer, Replication, Result};
 const STRAGGLER_TIMEOUT: Duration = CATCH_UP_TIMEOUT;
 
 impl Importer {
-    /// Returns the stores that have pinned the files. They include this store and a majority of the voters, and all other
-    /// replicas can do without the files.
+    /// Returns the stores that have pinned the files. They include this store and a majority of the voters.
     pub(super) async fn pin_on_quorum(
         &self,
         region: &Region,
@@ -52,7 +51,7 @@ impl Importer {
         }
         stores.retain(|store| !pinned.contains(store));
         for store in stores {
-            if give_up.is_none() || !self.parts.replication.tolerates_missing_files(store, deadline).await {
+            if give_up.is_none() {
                 let reason = "it did not respond in time".to_owned();
                 return Err(failures.remove(&store).unwrap_or(Error::Replica { store, reason }));
             }

@@ -69,7 +69,7 @@ impl Writer {
         self.put_txn_until(key, value, (start_ts, commit_ts), Expiry::NEVER)
     }
 
-    /// Like [`Writer::put_txn`], with an expiry. The caller must have checked the cluster level.
+    /// Like [`Writer::put_txn`], with an expiry.
     pub fn put_txn_until(
         &mut self,
         key: &[u8],

@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
+use base::Ts;
 use base::apply::{Condition, CounterError, CounterOp};
 use base::expiry::Ttl;
-use base::{ClusterLevel, Ts};
 use limits::ResponseQuota;
 use proto::kvrpcpb::apply_failure::Reason;
 use proto::kvrpcpb::{
@@ -21,10 +21,8 @@ use crate::{budget, throttle};
 impl Txn {
     /// Runs an atomic batch on the call's region. It waits briefly for a commit in progress on one of its keys.
     pub async fn apply(&self, call: &Call, request: ApplyRequest) -> Result<ApplyResponse> {
-        self.cluster_level().require(ClusterLevel::V0_4, "an atomic batch")?;
         let start_ts = Ts(request.start_ts);
         let apply = Apply::new(batch_of(request, self.keys(call)?)?)?;
-        apply.updates().try_for_each(|update| self.check_ttl_level(update.ttl))?;
         let command = Arc::new(Command::Apply(apply));
         self.check_issued(start_ts).await?;
         let cost = || throttle::command_cost(&command);

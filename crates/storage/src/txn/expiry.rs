@@ -6,12 +6,11 @@
 
 use std::time::Duration;
 
-use base::expiry::{SharedExpiryClock, Ttl};
-use base::{ClusterLevel, MonoTime, Ts, WallTime};
-use txn::Command;
+use base::expiry::SharedExpiryClock;
+use base::{MonoTime, Ts, WallTime};
 use txn::mvcc::{Cutoff, Found, ReadOptions};
 
-use super::{Result, Txn};
+use super::Txn;
 
 /// Covers the age of a sample, and the timestamps that an election of PD skips.
 const ESTIMATE_ERROR_MAX: Duration = Duration::from_secs(10);
@@ -20,40 +19,6 @@ impl Txn {
     /// The store must let this clock follow the jumps of the TSO.
     pub fn expiry_clock(&self) -> &SharedExpiryClock {
         self.concurrency.expiry_clock()
-    }
-
-    /// Fails unless the cluster level allows a put with this TTL.
-    pub fn check_ttl_level(&self, ttl: Ttl) -> Result<()> {
-        let (level, feature) = ttl.requirement();
-        Ok(self.cluster_level().require(level, feature)?)
-    }
-
-    /// Changes or rejects a command whose locks or records the previous release could not read. Its timestamps must have been
-    /// validated.
-    pub(super) fn fit_to_level(&self, command: &mut Command) -> Result<()> {
-        let level = self.cluster_level();
-        if let Command::Prewrite(prewrite) = command
-            && level < ClusterLevel::V0_6
-        {
-            prewrite.conflicts_after = Ts(0);
-        }
-        match command {
-            _ if level >= ClusterLevel::V0_5 => {}
-            Command::Prewrite(prewrite) => {
-                if level < ClusterLevel::V0_4 {
-                    prewrite.txn_source = 0;
-                }
-                // A lock cannot store a duration yet, so a TTL counts from the start.
-                let start = self.expiry_clock().time_of(prewrite.start_ts);
-                for mutation in &mut prewrite.mutations {
-                    self.check_ttl_level(mutation.ttl)?;
-                    mutation.ttl = mutation.ttl.expires_at(start).into();
-                }
-            }
-            Command::HeartBeat { stops_pushes, .. } => *stops_pushes = false,
-            _ => {}
-        }
-        Ok(())
     }
 
     /// Returns a recent time that snapshots have reached at `now`. It does not ask PD.

@@ -33,9 +33,6 @@ static STEPS: LazyLock<prometheus::IntCounter> = LazyLock::new(|| {
 
 /// What a flashback needs from the rest of the cluster.
 pub trait FlashbackHost: Send + Sync {
-    /// Fails unless every store can apply the command that closes a region.
-    fn check_stores(&self, deadline: MonoTime) -> BoxFuture<'_, Result<()>>;
-
     /// Splits the context's region at these region keys, and returns the parts.
     fn split(&self, ctx: kv::Context, keys: Vec<Bytes>, deadline: MonoTime) -> BoxFuture<'_, Result<Vec<Region>>>;
 
@@ -71,7 +68,6 @@ impl Txn {
             // Breaks in history are the coordinator's to check, because TiDB cannot cancel a flashback from here on.
             let (raw, range) = (false, Range::new(&start, &end));
             self.check_fences(&call, vec![Target { raw, range }]).await.map_err(region)?;
-            host.check_stores(call.deadline).await?;
             if !split_keys.is_empty() {
                 let current = host.split(call.ctx.clone(), split_keys, call.deadline).await?;
                 return Err(region(kv::Error::EpochNotMatch { current }));

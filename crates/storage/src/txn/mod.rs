@@ -32,9 +32,9 @@ pub mod sweep;
 mod ts_validator;
 pub mod wire;
 
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 
-use base::{ClusterLevel, MonoTime, RegionId, SharedLevel, Ts, runtime};
+use base::{MonoTime, RegionId, Ts, runtime};
 use engine::Engine;
 use engine::kv::{self, Kv};
 use limits::LimitExceeded;
@@ -79,8 +79,6 @@ pub enum Error {
     LimitExceeded(#[from] LimitExceeded),
     #[error(transparent)]
     Panicked(#[from] crate::panic::Panicked),
-    #[error(transparent)]
-    Level(#[from] base::level::LevelError),
     #[error("range ends before it starts")]
     InvertedRange,
     #[error("cannot flash back the region: {0}")]
@@ -132,8 +130,6 @@ pub struct Txn {
     leaders: Arc<dyn replica::Leaders>,
     resolved_ts_cache: replica::ResolvedTsCache,
     min_commit_ts_cache: Arc<MinCommitTsCache>,
-    /// Counts as the lowest level until it is set.
-    level: OnceLock<SharedLevel>,
 }
 
 impl Txn {
@@ -169,7 +165,6 @@ impl Txn {
             leaders: parts.leaders,
             resolved_ts_cache: replica::ResolvedTsCache::default(),
             min_commit_ts_cache: Arc::default(),
-            level: OnceLock::new(),
         }
     }
 
@@ -210,9 +205,8 @@ impl Txn {
     }
 
     /// Runs a command on the call's region. The command continues even if the caller stops waiting.
-    pub async fn run(&self, call: &Call, mut command: Command) -> Result<Output> {
+    pub async fn run(&self, call: &Call, command: Command) -> Result<Output> {
         self.ts_validator.validate(command.max_ts()).await?;
-        self.fit_to_level(&mut command)?;
         if let Some(targets) = self.fenced_lock_keys(call, &command) {
             Box::pin(self.check_fences(call, targets)).await.map_err(read::region)?;
         }
@@ -330,15 +324,6 @@ impl Txn {
         assert!(self.shell.stamper.set(stamper).is_ok(), "a store has one stamper");
     }
 
-    /// Panics if it is already set, which a store's change feeds do.
-    pub fn set_level(&self, level: SharedLevel) {
-        assert!(self.level.set(level).is_ok(), "a store has one level");
-    }
-
-    fn cluster_level(&self) -> ClusterLevel {
-        self.level.get().map(SharedLevel::get).unwrap_or_default()
-    }
-
     /// Returns the stamper, if the store serves change feeds.
     pub(crate) fn stamper(&self) -> Option<&Arc<Stamper>> {
         self.shell.stamper.get()
@@ -421,22 +406,18 @@ pub(crate) mod tests {
     }
 
     #[tokio::test]
-    async fn the_source_of_a_transaction_is_stored_from_level_4_on() {
-        let (store, level) = (fixture::Store::start(Config::default()).await, SharedLevel::default());
-        store.txn.set_level(level.clone());
-        for (key, current, expected) in [("a", ClusterLevel::V0_3, 0), ("b", ClusterLevel::V0_4, 7)] {
-            level.raise(current);
-            let prewrite = Prewrite {
-                txn_source: 7,
-                ..fixture::put(key, "v", store.timestamp())
-            };
-            let call = call(Duration::from_secs(10));
-            store.txn.run(&call, Command::Prewrite(prewrite)).await.expect("prewrite");
-            let snapshot = crate::call::snapshot(&*store.kv, &call, call.now).await.expect("a snapshot");
-            let stored = snapshot.get(Cf::Lock, Key::from_user(key.as_bytes()).encoded());
-            let lock = Lock::decode(&stored.expect("memory").expect("a lock")).expect("well-formed");
-            assert_eq!(lock.txn_source, expected);
-        }
+    async fn the_source_of_a_transaction_is_stored_in_its_locks() {
+        let store = fixture::Store::start(Config::default()).await;
+        let prewrite = Prewrite {
+            txn_source: 7,
+            ..fixture::put("k", "v", store.timestamp())
+        };
+        let call = call(Duration::from_secs(60));
+        store.txn.run(&call, Command::Prewrite(prewrite)).await.expect("prewrite");
+        let snapshot = crate::call::snapshot(&*store.kv, &call, call.now).await.expect("a snapshot");
+        let stored = snapshot.get(Cf::Lock, Key::from_user(b"k").encoded());
+        let lock = Lock::decode(&stored.expect("memory").expect("a lock")).expect("well-formed");
+        assert_eq!(lock.txn_source, 7);
     }
 
     #[tokio::test]

@@ -16,7 +16,7 @@ use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use base::expiry::{Expiry, Ttl};
-use base::{ClusterLevel, Ts, runtime};
+use base::{Ts, runtime};
 use bytes::Bytes;
 use engine::kv::expiries::{self, Due};
 use engine::kv::{self, Tap};
@@ -188,10 +188,9 @@ impl Sweep {
 
     /// `expired` must not be empty.
     async fn delete(&self, call: &Call, expired: Vec<(Key, Ts)>, start_ts: Ts) -> Result<()> {
-        let is_marked = self.txn.cluster_level() >= ClusterLevel::V0_5;
         let mutation = |(key, commit_ts)| Mutation {
             key,
-            op: Op::Expire { commit_ts, is_marked },
+            op: Op::Expire { commit_ts },
             ttl: Ttl::Never,
             read_ts: Ts(0),
             assertion: Assertion::None,

@@ -279,7 +279,7 @@ impl Action<'_> {
     fn check_mutation(&mut self, prewrite: &Prewrite, mutation: &Mutation) -> Result<Step> {
         let start_ts = prewrite.start_ts;
         let key = &mutation.key;
-        if let Op::Expire { commit_ts, .. } = mutation.op {
+        if let Op::Expire { commit_ts } = mutation.op {
             return self.check_expired(key, commit_ts, start_ts);
         }
         if mutation.op.must_not_exist() {
@@ -580,7 +580,7 @@ impl Action<'_> {
             let write = Write {
                 txn_source: lock.txn_source,
                 expires_at: lock.value_ttl.expires_at(self.time_of(commit_ts)),
-                is_expiry: matches!(mutation.op, Op::Expire { is_marked: true, .. }),
+                is_expiry: matches!(mutation.op, Op::Expire { .. }),
                 ..Write::new(record_kind(lock.kind), lock.start_ts, value)
             };
             self.put_commit(&mutation.key, commit_ts, write, true)?;

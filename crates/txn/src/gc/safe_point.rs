@@ -18,7 +18,7 @@ pub struct SafePoints {
     /// For keys outside of `keyspaces`.
     shared: Ts,
     keyspaces: Arc<BTreeMap<u32, Ts>>,
-    /// Every raw journal may be trimmed up to here. Below cluster level 6 it equals `shared`, and then it stays behind.
+    /// Every raw journal may be trimmed up to here. It stays behind `shared`, so that a keyspace can keep a longer journal.
     journal_floor: Ts,
 }
 
@@ -83,6 +83,12 @@ impl SafePoints {
         self.shared > other.shared
             || self.journal_floor > other.journal_floor
             || ids.any(|&id| self.of_keyspace(id) > other.of_keyspace(id))
+    }
+
+    /// Returns the same safe points for a store that has trimmed every raw journal up to the shared one.
+    pub fn with_trimmed_journals(self) -> SafePoints {
+        let journal_floor = self.shared;
+        SafePoints { journal_floor, ..self }
     }
 
     /// Returns the form sent to other stores, or `None` if [`SafePoints::lowest`] applies to every key.
@@ -238,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn a_keyspace_keeps_what_is_left_of_its_raw_journal_from_level_6_on() {
+    fn a_keyspace_keeps_what_is_left_of_its_raw_journal() {
         let (store, key) = (SafePoint::default(), |id| codec::encode_bytes(&[RAW_MODE, 0, 0, id]));
         let journals = |points: SafePoints| [1, 2, 3, 4].map(|id| points.of_journal_range(&key(id), &key(id + 1)).0);
         store.raise_each(&points(50, &[(1, 90), (2, 10)]));

@@ -2,7 +2,6 @@
 
 use std::ops::RangeInclusive;
 
-use base::ClusterLevel;
 use proto::ferrite_read::{ProgressRequest, ProgressResponse, ReplicaProgress, WakeCursor, WokenRegions};
 use proto::metapb::Peer;
 
@@ -48,8 +47,8 @@ fn peers(stores: RangeInclusive<u64>) -> Vec<Peer> {
 }
 
 impl Cluster {
-    /// All regions are idle and resolved up to 10. The consumer has asked for the idle set.
-    fn with(regions: u64, dialect: Dialect, level: ClusterLevel) -> Cluster {
+    /// All regions are idle and resolved up to 10.
+    fn with(regions: u64, dialect: Dialect, accepts_idle_set: bool) -> Cluster {
         let mut cluster = Cluster {
             fixture: Fixture::new(dialect),
             regions: BTreeMap::new(),
@@ -63,8 +62,9 @@ impl Cluster {
             is_offered: false,
             cost: Cost::default(),
         };
-        cluster.fixture.hub.parts.level.raise(level);
-        cluster.fixture.step(Event::AcceptsIdleSet(STREAM));
+        if accepts_idle_set {
+            cluster.fixture.step(Event::AcceptsIdleSet(STREAM));
+        }
         for id in 1..=regions {
             let (mut region, mut batch) = (memory::region(id, key(id).encoded(), key(id + 1).encoded()), Batch::new());
             region.peers = peers(1..=3);
@@ -82,7 +82,7 @@ impl Cluster {
     }
 
     fn new(regions: u64) -> Cluster {
-        Cluster::with(regions, FERRITE, ClusterLevel::V0_6)
+        Cluster::with(regions, FERRITE, true)
     }
 
     fn leadership(&self, region: u64) -> Leadership {
@@ -254,17 +254,15 @@ fn other_consumers_get_lists_without_any_check() {
         ..Dialect::default()
     };
     for dialect in [ticdc, Dialect::default()] {
-        let mut cluster = Cluster::with(3, dialect, ClusterLevel::V0_6);
+        let mut cluster = Cluster::with(3, dialect, true);
         assert_eq!((cluster.round(20), cluster.cost.checks), (vec![20; 3], 0));
         assert!(cluster.idle_set.is_empty() && !cluster.is_offered);
     }
 }
 
 #[test]
-fn an_open_stream_is_offered_the_idle_set_at_level_6() {
-    let mut cluster = Cluster::with(3, FERRITE, ClusterLevel::V0_5);
-    assert!(cluster.idle_set.is_empty() && !cluster.is_offered);
-    cluster.fixture.hub.parts.level.raise(ClusterLevel::V0_6);
+fn a_stream_is_offered_the_idle_set_until_it_accepts() {
+    let mut cluster = Cluster::with(3, FERRITE, false);
     assert_eq!(cluster.round(20), [20; 3]);
     assert!(cluster.idle_set.is_empty() && cluster.is_offered);
     cluster.fixture.step(Event::AcceptsIdleSet(STREAM));

@@ -21,15 +21,9 @@ struct Host {
     store: Store,
     region: Mutex<Region>,
     resolutions: Mutex<Vec<Command>>,
-    has_old_store: bool,
 }
 
 impl FlashbackHost for Host {
-    fn check_stores(&self, _: MonoTime) -> BoxFuture<'_, Result<()>> {
-        let error = self.has_old_store.then(|| Error::Flashback("an old store".into()));
-        ready(error.map_or(Ok(()), Err)).boxed()
-    }
-
     fn split(&self, _: kv::Context, keys: Vec<Bytes>, _: MonoTime) -> BoxFuture<'_, Result<Vec<Region>>> {
         ready(Ok(keys.iter().map(|key| memory::region(2, key, b"")).collect())).boxed()
     }
@@ -61,7 +55,6 @@ impl Host {
             store: Store::start(Config::default()).await,
             region: Mutex::new(memory::region(1, b"", b"")),
             resolutions: Mutex::default(),
-            has_old_store: false,
         }
     }
 
@@ -248,15 +241,13 @@ async fn versions_that_gc_may_have_removed_are_never_written() {
 
 #[tokio::test]
 async fn a_request_that_cannot_finish_closes_nothing() {
-    let mut host = Host::start().await;
+    let host = Host::start().await;
     let (to_ts, start_ts) = (host.store.timestamp(), host.store.timestamp());
     must_fail(host.prepare(start_ts, to_ts).await, "Invalid");
     must_fail(host.prepare(Ts(0), start_ts).await, "Invalid");
     let part = range_of(&"b".into(), &Bytes::new());
     let split = host.store.txn.prepare_flashback(&host, host.call(), part, to_ts, start_ts);
     must_fail(split.await, "EpochNotMatch");
-    host.has_old_store = true;
-    must_fail(host.prepare(to_ts, start_ts).await, "an old store");
     assert!(!host.is_closed());
 }
 

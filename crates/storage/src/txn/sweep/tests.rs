@@ -4,7 +4,7 @@ use std::future::ready;
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 
 use base::clock_map::{Jump, JumpCause};
-use base::{ClockMap, ClusterLevel, RegionId, SharedLevel, WallTime};
+use base::{ClockMap, RegionId, WallTime};
 use engine::Batch;
 use engine::kv::{FeedState, MemKv};
 use futures::FutureExt;
@@ -13,14 +13,13 @@ use proto::ferrite_raft::break_update::Action;
 use txn::mvcc::ReadOptions;
 
 use super::*;
-use crate::txn::{Error, fixture, read, tests};
+use crate::txn::{fixture, read, tests};
 
 const REGION: RegionId = RegionId(1);
 
 struct Store {
     txn: Arc<Txn>,
     kv: Arc<MemKv>,
-    level: SharedLevel,
     tso: Arc<AtomicU64>,
     sweep: Sweep,
 }
@@ -34,7 +33,7 @@ fn until(second: u64) -> Ttl {
 }
 
 impl Store {
-    /// Starts at the lowest level, and at second 1,000.
+    /// Starts at second 1,000.
     async fn start() -> Store {
         let (kv, tso) = (Arc::new(MemKv::whole()), Arc::new(AtomicU64::new(0)));
         let source = tso.clone();
@@ -42,8 +41,6 @@ impl Store {
             kv.clone(),
             Arc::new(move |_| ready(Some(Ts(source.fetch_add(4, SeqCst)))).boxed()),
         );
-        let level = SharedLevel::default();
-        txn.set_level(level.clone());
         let txn = Arc::new(txn);
         let resolver = txn.clone();
         let roll_back = move |lock: LockInfo, _: Ts| {
@@ -55,20 +52,8 @@ impl Store {
             tap: Arc::default(),
             resolve_lock: Arc::new(roll_back),
         };
-        let store = Store {
-            txn,
-            kv,
-            level,
-            tso,
-            sweep,
-        };
+        let store = Store { txn, kv, tso, sweep };
         store.advance_to(1_000).await;
-        store
-    }
-
-    async fn upgraded() -> Store {
-        let store = Store::start().await;
-        store.level.raise(ClusterLevel::V0_4);
         store
     }
 
@@ -114,21 +99,8 @@ impl Store {
 }
 
 #[tokio::test]
-async fn a_ttl_waits_for_the_cluster_level() {
-    let store = Store::start().await;
-    let rejected = store.put("k", Ttl::For(1)).await;
-    assert!(matches!(rejected, Err(Error::Level(_))), "{rejected:?}");
-    assert_eq!(store.records("k").await, 0);
-    store.level.raise(ClusterLevel::V0_4);
-    let rejected = store.put("k", Ttl::Exactly(1)).await;
-    assert!(matches!(rejected, Err(Error::Level(_))), "{rejected:?}");
-    store.level.raise(ClusterLevel::V0_5);
-    store.put("k", Ttl::Exactly(1)).await.unwrap();
-}
-
-#[tokio::test]
 async fn every_read_reports_the_expiry_and_obeys_it() {
-    let store = Store::upgraded().await;
+    let store = Store::start().await;
     store.put("k", Ttl::For(100_000)).await.unwrap();
     let before = store.timestamp();
     store.advance_to(1_100).await;
@@ -163,7 +135,7 @@ async fn every_read_reports_the_expiry_and_obeys_it() {
 
 #[tokio::test]
 async fn a_get_of_the_latest_version_asks_pd_close_to_the_expiry() {
-    let store = Store::upgraded().await;
+    let store = Store::start().await;
     store.put("k", until(1_009)).await.unwrap();
     store.tso.store(Ts::compose(1_009_000, 0).0, SeqCst);
     assert_eq!(store.get("k", Ts::MAX).await, None);
@@ -171,7 +143,7 @@ async fn a_get_of_the_latest_version_asks_pd_close_to_the_expiry() {
 
 #[tokio::test]
 async fn a_recovery_of_pd_expires_nothing_early() {
-    let store = Store::upgraded().await;
+    let store = Store::start().await;
     store.put("old", Ttl::For(600_000)).await.unwrap();
     store.txn.expiry_clock().follow(&ClockMap::new([Jump {
         from_ms: 1_010_000,
@@ -189,7 +161,7 @@ async fn a_recovery_of_pd_expires_nothing_early() {
 
 #[tokio::test]
 async fn a_round_deletes_the_expired_keys_once_and_learns_the_next_expiry() {
-    let store = Store::upgraded().await;
+    let store = Store::start().await;
     for (key, ttl) in [("a", until(1_050)), ("b", until(2_000)), ("c", Ttl::Never)] {
         store.put(key, ttl).await.unwrap();
     }
@@ -214,7 +186,7 @@ async fn a_round_deletes_the_expired_keys_once_and_learns_the_next_expiry() {
 #[tokio::test]
 async fn the_keys_of_a_standby_or_a_restore_are_not_swept() {
     for action in [Action::Fence, Action::OpenRestore] {
-        let store = Store::upgraded().await;
+        let store = Store::start().await;
         for key in ["a", "m", "z"] {
             store.put(key, until(1)).await.unwrap();
         }
@@ -243,7 +215,7 @@ async fn the_keys_of_a_standby_or_a_restore_are_not_swept() {
 
 #[tokio::test]
 async fn only_a_live_lock_keeps_an_expired_key() {
-    let store = Store::upgraded().await;
+    let store = Store::start().await;
     store.put("k", until(1)).await.unwrap();
     let prewrite = fixture::put("k", "never committed", store.timestamp());
     store.txn.run(&call(), Command::Prewrite(prewrite)).await.unwrap();
@@ -257,7 +229,7 @@ async fn only_a_live_lock_keeps_an_expired_key() {
 
 #[tokio::test]
 async fn a_round_reads_only_the_listed_keys_and_follows_their_renewals() {
-    let store = Store::upgraded().await;
+    let store = Store::start().await;
     store.put("renewed", until(1_050)).await.unwrap();
     store
         .sweep
@@ -279,7 +251,7 @@ async fn a_round_reads_only_the_listed_keys_and_follows_their_renewals() {
 
 #[tokio::test]
 async fn a_search_waits_for_the_first_expiry_and_keeps_the_listed_keys() {
-    let store = Store::upgraded().await;
+    let store = Store::start().await;
     store.put("searched", until(1_060)).await.unwrap();
     store.search().await;
     assert_eq!(store.take_due(1_059), None);

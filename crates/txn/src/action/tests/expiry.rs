@@ -45,16 +45,7 @@ impl Store {
         let before = self.records("k").len();
         let request = Prewrite {
             one_phase: true,
-            ..prewrite(
-                start_ts,
-                vec![mutation(
-                    "k",
-                    Op::Expire {
-                        commit_ts: Ts(11),
-                        is_marked: true,
-                    },
-                )],
-            )
+            ..prewrite(start_ts, vec![mutation("k", Op::Expire { commit_ts: Ts(11) })])
         };
         assert!(self.prewrite(request).expect("never fails").locked.is_empty());
         self.records("k").len() > before

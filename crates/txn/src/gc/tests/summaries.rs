@@ -6,11 +6,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use base::expiry::Expiry;
-use base::{ByteSize, ClusterLevel, StoreId, WallTime};
+use base::{ByteSize, StoreId, WallTime};
 use bytes::Bytes;
 use engine::keys::data_key;
 use engine::kv::{MemKv, RegionView, expiries, memory};
-use engine::summary::Slice;
+use engine::summary::{Slice, Summary};
 use engine::{Cursor, Engine, EngineConfig, LsmEngine, Snapshot};
 
 use super::*;
@@ -25,12 +25,16 @@ type Moved = engine::Result<Option<(Bytes, Bytes)>>;
 /// A snapshot or a cursor that counts its moves.
 struct Counted<T>(T, Arc<AtomicU64>);
 
+/// A snapshot in which these SSTs have no summaries, like those that earlier releases have written.
+struct Unsummarized(Arc<dyn Snapshot>, BTreeSet<u64>);
+
 struct Replica {
     driver: Driver,
     engine: Arc<LsmEngine>,
     worker: Worker,
     applied: u64,
     moves: Arc<AtomicU64>,
+    unsummarized: BTreeSet<u64>,
     _dir: tempfile::TempDir,
 }
 
@@ -54,6 +58,38 @@ impl Snapshot for Counted<Arc<dyn Snapshot>> {
 
     fn slices(&self, cf: Cf, start: &[u8], end: &[u8]) -> engine::Result<Vec<Slice>> {
         self.0.slices(cf, start, end)
+    }
+}
+
+impl Snapshot for Unsummarized {
+    fn get(&self, cf: Cf, key: &[u8]) -> engine::Result<Option<Bytes>> {
+        self.0.get(cf, key)
+    }
+
+    fn cursor(&self, cf: Cf, start: &[u8], end: &[u8]) -> engine::Result<Box<dyn Cursor>> {
+        self.0.cursor(cf, start, end)
+    }
+
+    fn slices(&self, cf: Cf, start: &[u8], end: &[u8]) -> engine::Result<Vec<Slice>> {
+        let mut slices = self.0.slices(cf, start, end)?;
+        for slice in slices
+            .iter_mut()
+            .filter(|slice| slice.sst.is_some_and(|sst| self.1.contains(&sst)))
+        {
+            let known = &slice.summary;
+            let pairs = known.entries - known.tombstones;
+            slice.summary = Summary {
+                entries: known.entries,
+                keys: pairs,
+                tombstones: known.tombstones,
+                garbage: pairs,
+                bytes: known.bytes,
+                stored_bytes: known.stored_bytes,
+                ts_max: known.ts_max,
+                ..Summary::unknown()
+            };
+        }
+        Ok(slices)
     }
 }
 
@@ -111,7 +147,7 @@ impl ChangeSink for Increment {
 }
 
 impl Replica {
-    fn new(level: ClusterLevel, memtable_bytes: u64) -> Replica {
+    fn new(memtable_bytes: u64) -> Replica {
         let dir = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap();
         let config = EngineConfig {
             memtable_size: ByteSize(memtable_bytes),
@@ -119,7 +155,7 @@ impl Replica {
             ..EngineConfig::default()
         };
         let engine = Arc::new(LsmEngine::open_inline(dir.path(), &config).unwrap());
-        engine.set_cluster_level(level);
+        engine.set_cluster_level(base::ClusterLevel::NEWEST);
         let mut driver = Driver::new(Config::default());
         driver.kv = Arc::new(MemKv::new(engine.clone(), StoreId(1), vec![memory::region(1, b"", b"")]));
         Replica {
@@ -128,19 +164,27 @@ impl Replica {
             worker: Worker::default(),
             applied: 0,
             moves: Arc::default(),
+            unsummarized: BTreeSet::new(),
             _dir: dir,
         }
     }
 
     /// Has the even rows below 20,000, which were committed at 11.
-    fn filled(level: ClusterLevel, write: &Write) -> Replica {
-        let mut replica = Replica::new(level, 64 << 10);
+    fn filled(write: &Write) -> Replica {
+        let mut replica = Replica::new(64 << 10);
         replica.ingest(&commits((0..10_000).map(|n| (2 * n, write.clone()))));
         replica
     }
 
+    /// Hides the summaries of the SSTs that exist now.
+    fn forget_summaries(&mut self) {
+        let slices = self.engine.snapshot().slices(Cf::Write, b"z", b"{").unwrap();
+        self.unsummarized.extend(slices.iter().filter_map(|slice| slice.sst));
+    }
+
     fn view(&self) -> RegionView {
-        let snapshot = Counted(self.engine.snapshot(), self.moves.clone());
+        let snapshot: Arc<dyn Snapshot> = Arc::new(Unsummarized(self.engine.snapshot(), self.unsummarized.clone()));
+        let snapshot = Counted(snapshot, self.moves.clone());
         RegionView::new(Arc::new(snapshot), Arc::new(memory::region(1, b"", b"")), 0)
     }
 
@@ -310,12 +354,14 @@ fn run_model(seed: u64) -> usize {
         draw = draw.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
         (draw >> 33) % below
     };
-    let level = [ClusterLevel::V0_5, ClusterLevel::NEWEST][seed as usize % 2];
-    let mut replicas = [Replica::new(ClusterLevel::NEWEST, 4 << 10), Replica::new(level, 16 << 10)];
+    let mut replicas = [Replica::new(4 << 10), Replica::new(16 << 10)];
     let base = commits((0..600).map(|row| (row, if row / 100 % 2 == 0 { short(500) } else { long(500) })));
     replicas.iter_mut().for_each(|replica| replica.ingest(&base));
     let (mut points, mut collected) = ([0; 2], 0);
     for step in 0..200 {
+        if seed.is_multiple_of(2) && step < 100 {
+            replicas[1].forget_summaries();
+        }
         let (now, first, count, stride) = (1000 + 10 * step, random(600), 1 + random(12), 1 + random(60));
         let [start, end] = [first, first + 4 * count].map(|row| key(&name(row)).encoded().clone());
         let [leader, follower] = &mut replicas;
@@ -334,7 +380,7 @@ fn run_model(seed: u64) -> usize {
                 .unwrap(),
             3 => replicas.swap(0, 1),
             4 if step < 100 => leader.worker = Worker::default(),
-            4 => leader.engine.set_cluster_level(ClusterLevel::NEWEST),
+            4 => {}
             5 => leader.check_changes(Ts(now - 20 - random(600)), Ts(now - random(20))),
             6 => leader.check_expiries(Expiry::from_ms(1 + random(now)), WallTime(now)),
             7..=11 => {
@@ -401,7 +447,7 @@ fn summaries_hide_nothing_that_a_scan_finds() {
 #[test]
 fn gc_reads_only_the_new_keys_even_after_a_restart() {
     for (write, moves_max) in [(short(10), 0), (long(10), 12)] {
-        let mut replica = Replica::filled(ClusterLevel::NEWEST, &write);
+        let mut replica = Replica::filled(&write);
         assert_eq!(replica.collect_within(20, 0), 0);
         replica.write(&commits([(1, short(30)), (19_001, short(30))]));
         assert_eq!(replica.collect_within(40, moves_max), 0);
@@ -412,7 +458,7 @@ fn gc_reads_only_the_new_keys_even_after_a_restart() {
 
 #[test]
 fn gc_finds_sparse_garbage_across_ssts_and_examines_it_once() {
-    let mut replica = Replica::filled(ClusterLevel::NEWEST, &long(10));
+    let mut replica = Replica::filled(&long(10));
     replica.ingest(&commits(
         (0..200).map(|n| (100 * n, if n % 2 == 0 { short(30) } else { delete(30) })),
     ));
@@ -423,7 +469,7 @@ fn gc_finds_sparse_garbage_across_ssts_and_examines_it_once() {
 
 #[test]
 fn a_restart_does_not_reread_the_garbage_that_is_left_to_compactions() {
-    let mut replica = Replica::filled(ClusterLevel::NEWEST, &short(10));
+    let mut replica = Replica::filled(&short(10));
     replica.ingest(&commits((0..500).map(|n| (40 * n, short(30)))));
     replica.engine.compact_range(Cf::Write, b"", b"").unwrap();
     assert_eq!(replica.collect_within(40, 0), 0);
@@ -431,7 +477,7 @@ fn a_restart_does_not_reread_the_garbage_that_is_left_to_compactions() {
 
 #[test]
 fn sparse_garbage_is_collected_once_it_adds_up() {
-    let mut replica = Replica::filled(ClusterLevel::NEWEST, &short(10));
+    let mut replica = Replica::filled(&short(10));
     let deleted = [0, 1, 2, 3].map(|round| {
         replica.ingest(&commits((0..1000).map(|n| (20 * n + 2 * round, short(20 + 10 * round)))));
         replica.collect_within(25 + 10 * round, 15_000)
@@ -441,9 +487,11 @@ fn sparse_garbage_is_collected_once_it_adds_up() {
 
 #[test]
 fn gc_reads_ssts_without_summaries_once() {
-    let mut replica = Replica::filled(ClusterLevel::V0_5, &delete(10));
+    let mut replica = Replica::filled(&delete(10));
+    replica.forget_summaries();
     assert_eq!(replica.collect_within(20, 11_000), 10_000);
-    let mut replica = Replica::filled(ClusterLevel::V0_5, &short(10));
+    let mut replica = Replica::filled(&short(10));
+    replica.forget_summaries();
     assert_eq!(replica.collect_within(20, 11_000), 0);
     replica.write(&commits([(1, short(30)), (19_001, short(30))]));
     assert_eq!(replica.collect_within(40, 12), 0);
@@ -451,7 +499,7 @@ fn gc_reads_ssts_without_summaries_once() {
 
 #[test]
 fn the_history_of_a_key_is_not_read() {
-    let mut replica = Replica::new(ClusterLevel::NEWEST, 64 << 10);
+    let mut replica = Replica::new(64 << 10);
     replica.ingest(&commits((1..=20_000).map(|n| (7, short(10 * n)))));
     assert_eq!(replica.collect_within(15, 0), 0);
     assert_eq!(replica.collect_within(215, 20), 20);
@@ -462,7 +510,7 @@ fn the_history_of_a_key_is_not_read() {
 
 #[test]
 fn increments_feeds_and_the_ttl_sweep_skip_the_other_slices_of_an_sst() {
-    let mut replica = Replica::filled(ClusterLevel::NEWEST, &short(10));
+    let mut replica = Replica::filled(&short(10));
     replica.write(&commits([(2, expiring(30, 500)), (19_002, expiring(30, 500))]));
     for moves_max in [10, 1500] {
         assert_eq!(replica.increment((Ts(20), Ts(40)), true).difference.len(), 4);
@@ -484,12 +532,12 @@ fn increments_feeds_and_the_ttl_sweep_skip_the_other_slices_of_an_sst() {
 #[test]
 fn deleting_half_of_the_rows_frees_their_space_without_further_writes() {
     for (write, stride) in [(short(10), 4), (long(10), 4), (long(10), 2)] {
-        let mut replica = Replica::filled(ClusterLevel::NEWEST, &write);
+        let mut replica = Replica::filled(&write);
         replica.write(&commits((0..5000).map(|n| (stride * n, delete(30)))));
         assert_eq!(replica.collect_within(40, 20_000), 10_000);
         (0..5).for_each(|_| replica.engine.tick().unwrap());
 
-        let mut fresh = Replica::new(ClusterLevel::NEWEST, 64 << 10);
+        let mut fresh = Replica::new(64 << 10);
         let left = (0..20_000).step_by(2).filter(|row| row % stride != 0 || row / stride >= 5000);
         fresh.ingest(&commits(left.map(|row| (row, write.clone()))));
         let [bytes, needed] = [&replica, &fresh].map(|Replica { engine, .. }| {

@@ -1,8 +1,12 @@
 //! Sweeps the `lsm` engine, whose slices overlap and outlive their values.
 
-use base::{ByteSize, ClusterLevel, StoreId};
+use std::collections::BTreeSet;
+
+use base::{ByteSize, StoreId};
 use engine::keys::data_key;
 use engine::kv::{RegionView, SnapshotRef};
+use engine::summary::{Slice, Summary};
+use engine::{Cursor, Snapshot};
 
 use super::*;
 
@@ -14,7 +18,36 @@ struct Store {
     kv: Arc<MemKv>,
     engine: Arc<LsmEngine>,
     applied: u64,
+    unsummarized: BTreeSet<u64>,
     _dir: tempfile::TempDir,
+}
+
+/// A snapshot in which these SSTs have no summaries, like those that earlier releases have written.
+struct Unsummarized(Arc<dyn Snapshot>, BTreeSet<u64>);
+
+impl Snapshot for Unsummarized {
+    fn get(&self, cf: Cf, key: &[u8]) -> engine::Result<Option<Bytes>> {
+        self.0.get(cf, key)
+    }
+
+    fn cursor(&self, cf: Cf, start: &[u8], end: &[u8]) -> engine::Result<Box<dyn Cursor>> {
+        self.0.cursor(cf, start, end)
+    }
+
+    fn slices(&self, cf: Cf, start: &[u8], end: &[u8]) -> engine::Result<Vec<Slice>> {
+        let mut slices = self.0.slices(cf, start, end)?;
+        for slice in slices
+            .iter_mut()
+            .filter(|slice| slice.sst.is_some_and(|sst| self.1.contains(&sst)))
+        {
+            slice.summary = Summary {
+                entries: slice.summary.entries,
+                bytes: slice.summary.bytes,
+                ..Summary::unknown()
+            };
+        }
+        Ok(slices)
+    }
 }
 
 impl LedRegions for Store {
@@ -28,7 +61,7 @@ impl LedRegions for Store {
 }
 
 impl Store {
-    fn new(api: ApiVersion, level: ClusterLevel, memtable_bytes: u64) -> Store {
+    fn new(api: ApiVersion, memtable_bytes: u64) -> Store {
         let dir = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap();
         let config = EngineConfig {
             memtable_size: ByteSize(memtable_bytes),
@@ -36,19 +69,21 @@ impl Store {
             ..EngineConfig::default()
         };
         let engine = Arc::new(LsmEngine::open_inline(dir.path(), &config).unwrap());
-        engine.set_cluster_level(level);
+        engine.set_cluster_level(base::ClusterLevel::NEWEST);
         let kv = Arc::new(MemKv::new(engine.clone(), StoreId(1), vec![memory::region(1, b"", b"")]));
         Store {
             raw: Raw::new(kv.clone(), api),
             kv,
             engine,
             applied: 0,
+            unsummarized: BTreeSet::new(),
             _dir: dir,
         }
     }
 
     fn view(&self) -> RegionView {
-        RegionView::new(self.engine.snapshot(), Arc::new(memory::region(1, b"", b"")), 0)
+        let snapshot = Unsummarized(self.engine.snapshot(), self.unsummarized.clone());
+        RegionView::new(Arc::new(snapshot), Arc::new(memory::region(1, b"", b"")), 0)
     }
 
     fn key(&self, number: u64) -> Bytes {
@@ -113,16 +148,19 @@ async fn a_sweep_leaves_what_a_scan_finds_live() {
             draw = draw.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
             (draw >> 33) % below
         };
-        let level = if seed > 4 { ClusterLevel::V0_5 } else { ClusterLevel::NEWEST };
-        let (mut store, mut removed) = (Store::new([V1Ttl, V2][seed as usize % 2], level, 4 << 10), 0);
+        let (mut store, mut removed) = (Store::new([V1Ttl, V2][seed as usize % 2], 4 << 10), 0);
         store.ingest((0..600).map(|number| (number, 0, 10)));
         for now in 100..260 {
+            if seed > 4 && now <= 180 {
+                let slices = store.engine.snapshot().slices(CF, b"z", b"{").unwrap();
+                store.unsummarized.extend(slices.iter().filter_map(|slice| slice.sst));
+            }
             let (first, count) = (random(600), 1 + random(40));
             let [start, end] = [first, first + count].map(|number| data_key(&store.key(number)));
             match random(16) {
                 0 => store.engine.delete_range(CF, &start, &end).unwrap(),
                 1 => store.engine.compact_range(CF, &start, &end).unwrap(),
-                2 if now > 180 => store.engine.set_cluster_level(ClusterLevel::NEWEST),
+                2 if now > 180 => {}
                 2 => store.raw = Raw::new(store.kv.clone(), store.raw.api),
                 kind @ 3..=9 => {
                     // A few pairs go to the memtable.
@@ -143,7 +181,7 @@ async fn a_sweep_leaves_what_a_scan_finds_live() {
 #[tokio::test]
 async fn a_sweep_reads_only_the_slices_with_expired_values_and_those_only_once() {
     for api in [V1Ttl, V2] {
-        let mut store = Store::new(api, ClusterLevel::NEWEST, 64 << 10);
+        let mut store = Store::new(api, 64 << 10);
         store.ingest((0..10_000).map(|number| (number, number % 2 * 900, 40)));
         store.ingest((0..100).map(|number| (number * 100, 200, 40)));
         assert_eq!([199, 200].map(|second| store.planned_pairs(second)), [0, 100]);
