@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Once};
 use std::time::Duration;
 
-use base::{ClockMap, ClusterId, ClusterLevel, MonoTime, RegionId, SharedLevel, StoreId, Ts, runtime};
+use base::{ClockMap, ClusterId, ClusterLevel, MonoTime, RegionId, StoreId, Ts, runtime};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use pd::{
@@ -36,6 +36,7 @@ pub fn deadline() -> MonoTime {
 use remote::Remote;
 
 mod heartbeats;
+pub mod peers;
 mod remote;
 mod rpcs;
 #[cfg(test)]
@@ -111,7 +112,11 @@ pub trait PdLink: Send + Sync + 'static {
         Duration::ZERO
     }
 
-    /// Returns the cluster level. With TiKV's PD, it is always the lowest.
+    /// Returns true if the cluster runs under TiKV's PD, which has none of Ferrite's extensions.
+    fn is_tikv(&self) -> bool;
+
+    /// Returns the cluster level, which is below the floor if PD is too old, and zero if it is too old to have one. TiKV's PD stores
+    /// no level either, and its stores run at [`ClusterLevel::OLDEST`].
     async fn cluster_level(&self, deadline: MonoTime) -> Result<ClusterLevel, Error>;
 
     async fn is_bootstrapped(&self, deadline: MonoTime) -> Result<bool, Error>;
@@ -143,7 +148,7 @@ pub trait PdLink: Send + Sync + 'static {
     /// Returns the store that, according to PD, leads the region containing the region key `key`.
     async fn leader_of(&self, key: Bytes, deadline: MonoTime) -> Result<Option<StoreId>, Error>;
 
-    /// Returns the regions of `store` for which PD has just sent clients to one of `leaders`. Requires cluster level 6.
+    /// Returns the regions of `store` for which PD has just sent clients to one of `leaders`. TiKV's PD names none.
     async fn wanted_regions(&self, store: StoreId, leaders: Vec<StoreId>, deadline: MonoTime) -> Result<Vec<RegionId>, Error>;
 
     /// Returns a timestamp that is allocated after this call starts.
@@ -154,13 +159,13 @@ pub trait PdLink: Send + Sync + 'static {
     /// Returns the last of `count` consecutive timestamps that are allocated after this call starts.
     async fn timestamp_range(&self, count: u32, deadline: MonoTime) -> Result<Ts, Error>;
 
-    /// Returns the jumps of the TSO, which cover the timestamps issued before the call. TiKV's PD and release 0.3.0 have none.
+    /// Returns the jumps of the TSO, which cover the timestamps issued before the call. TiKV's PD has none.
     async fn clock_map(&self, deadline: MonoTime) -> Result<Option<ClockMap>, Error>;
 
     /// Returns the GC safe points. No snapshot below them is read any more, so old versions may be collected.
     async fn gc_safe_point(&self, deadline: MonoTime) -> Result<txn::gc::SafePoints, Error>;
 
-    /// Reports the usage of keyspaces, and returns the grants and quotas. A PD that has none returns an empty response.
+    /// Reports the usage of keyspaces, and returns the grants and quotas. With TiKV's PD, the response is empty.
     ///
     /// PD must not get a sequence number twice, so each retry skips one. The number of the last attempt is left in `report`.
     async fn sync_tenants(&self, report: &mut SyncRequest, deadline: MonoTime) -> Result<SyncResponse, Error>;
@@ -178,8 +183,6 @@ pub struct StorePd {
     cluster: ClusterId,
     stores: Mutex<BTreeMap<StoreId, Store>>,
     ignores_deadlines: AtomicBool,
-    /// The highest cluster level that PD has reported.
-    reported_level: SharedLevel,
 }
 
 enum Link {
@@ -215,7 +218,6 @@ impl StorePd {
             },
             stores: Mutex::default(),
             ignores_deadlines: AtomicBool::new(false),
-            reported_level: SharedLevel::default(),
         }
     }
 
@@ -255,7 +257,6 @@ impl StorePd {
             link: Link::Remote(remote),
             stores: Mutex::default(),
             ignores_deadlines: AtomicBool::new(false),
-            reported_level: SharedLevel::default(),
         }
     }
 
@@ -317,6 +318,10 @@ impl PdLink for StorePd {
         self.cluster
     }
 
+    fn is_tikv(&self) -> bool {
+        matches!(&self.link, Link::Remote(remote) if remote.is_tikv())
+    }
+
     fn is_relayed(&self) -> bool {
         matches!(&self.link, Link::Remote(remote) if remote.is_relayed())
     }
@@ -330,10 +335,7 @@ impl PdLink for StorePd {
 
     async fn cluster_level(&self, deadline: MonoTime) -> Result<ClusterLevel, Error> {
         match self.request_pd(Request::ClusterLevel, deadline).await? {
-            Reply::ClusterLevel(level) => {
-                self.reported_level.raise(level);
-                Ok(level)
-            }
+            Reply::ClusterLevel(level) => Ok(level),
             other => mismatch(other),
         }
     }
@@ -449,16 +451,11 @@ impl PdLink for StorePd {
     }
 
     async fn gc_safe_point(&self, deadline: MonoTime) -> Result<txn::gc::SafePoints, Error> {
-        let has_level_6 = self.reported_level.get() >= ClusterLevel::V0_6;
-        let request = if has_level_6 {
-            pd::GcRequest::DistinctSafePoints
-        } else {
-            pd::GcRequest::SafePoints
-        };
+        let request = pd::GcRequest::DistinctSafePoints;
         match self.request_pd(Request::Gc(request), deadline).await? {
             Reply::SafePoints(mut all) => {
-                // No store trims the raw journal of a keyspace beyond that keyspace's safe point any more.
-                all.journal_floor = has_level_6.then_some(0);
+                // No store trims the raw journal of a keyspace beyond that keyspace's safe point.
+                all.journal_floor = Some(0);
                 Ok(all.into())
             }
             other => mismatch(other),
@@ -468,7 +465,7 @@ impl PdLink for StorePd {
     async fn sync_tenants(&self, report: &mut SyncRequest, deadline: MonoTime) -> Result<SyncResponse, Error> {
         let mut is_retry = false;
         let attempt = move || {
-            if std::mem::replace(&mut is_retry, true) && report.sequence != 0 {
+            if std::mem::replace(&mut is_retry, true) {
                 report.sequence += 2;
             }
             Request::Tenants(TenantRequest::Sync(report.clone()))

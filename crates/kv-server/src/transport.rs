@@ -14,6 +14,7 @@ mod frames;
 mod incoming;
 mod link;
 mod metrics;
+mod old_stores;
 mod pacing;
 mod queue;
 mod rate_limiter;
@@ -40,6 +41,7 @@ use tonic::transport::Channel;
 use txn::gc::SafePoint;
 
 pub use self::config::TransportConfig;
+pub use self::old_stores::OldStores;
 use link::{Link, Pushed};
 
 /// The maximum message size. It fits the largest Raft entry with its envelope, and a snapshot chunk with one large pair.

@@ -16,16 +16,19 @@ mod requests;
 mod rollback;
 mod services;
 mod tasks;
+#[cfg(test)]
+mod tests;
 
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context;
-use base::{ClusterId, ClusterLevel, StoreId};
+use base::{ClusterId, StoreId};
 use engine::Resources;
 use kv_server::disk::data_dir::free_bytes;
 use kv_server::disk::disk_space::SpaceGuard;
+use kv_server::disk::migrate;
 use kv_server::service::Identity;
 use kv_server::tasks::clock::ClockFollower;
 use kv_server::tasks::operators::RunningStore;
@@ -103,12 +106,13 @@ impl StoreNode {
 
         let disk = Disk::open(config, &prepared.dir, prepared.staged.take(), &status.encryption).await?;
         let registration = Registration::new(config, &prepared, &view, &disk, &*pd.link, &security.dialer).await?;
-        let level = LevelFollower::start(pd.link.clone(), disk.engine.clone()).await?;
         breaks::date_offline_breaks(&*pd.link, disk.engine.clone()).await?;
-        // Below this level, release 0.3.0 may have collected versions without updating the store's copy of the safe point.
-        let knows_safe_point = prepared.identity.is_none() || level.shared().get() >= ClusterLevel::V0_4;
+        let engine = disk.engine.clone();
+        let knows_safe_point = blocking(move || migrate::knows_safe_point(&*engine)).await?;
         let safe_point = registration.safe_point.clone();
         let clock = ClockFollower::start(pd.link.clone(), disk.engine.clone(), safe_point.clone(), knows_safe_point).await?;
+        // The migrations above depend on the level that the store had recorded before, so they must be durable first.
+        let level = LevelFollower::start(pd.link.clone(), disk.engine.clone()).await?;
         let base = Base {
             config,
             security,
@@ -178,7 +182,7 @@ impl Base<'_> {
     async fn load_grants(&self) -> anyhow::Result<Enforcer> {
         let (link, tenants) = (self.pd.link.clone(), self.security.tenants.clone());
         let data = (self.disk.engine.clone(), self.config.server.api_version);
-        Enforcer::start(self.registration.id, link, tenants, data, self.level.shared(), &self.disk.dir).await
+        Enforcer::start(self.registration.id, link, tenants, data, &self.disk.dir).await
     }
 
     /// Adds the store to the dashboard and to `/status`, and marks it as ready.

@@ -1,7 +1,5 @@
 //! [`StoreReplicas`]: connects a store's change feeds to Raft, to the other stores and to the locks' primary keys.
 
-pub mod upgrade;
-
 use std::sync::Arc;
 
 use base::{RegionId, Ts};

@@ -16,7 +16,7 @@ use storage::txn::flashback::FlashbackHost;
 use storage::txn::{Error, Result};
 use tracing::warn;
 
-use crate::pd_client::{PdLink, StorePd};
+use crate::pd_client::StorePd;
 use crate::tasks::split::Splits;
 
 pub struct StoreFlashbackHost {
@@ -68,14 +68,6 @@ impl StoreFlashbackHost {
 }
 
 impl FlashbackHost for StoreFlashbackHost {
-    fn check_stores(&self, deadline: MonoTime) -> BoxFuture<'_, Result<()>> {
-        let check = self.pd.stores(deadline).map(|stores| {
-            let stores = stores.map_err(|_| busy("failed to list the stores"))?;
-            pd::upgrade::check_flashback(&stores).map_err(Error::Flashback)
-        });
-        check.boxed()
-    }
-
     fn split(&self, ctx: kv::Context, keys: Vec<Bytes>, deadline: MonoTime) -> BoxFuture<'_, Result<Vec<Region>>> {
         let split = self.splits.split(ctx, keys, deadline);
         split.map(|parts| parts.map_err(region_error)).boxed()

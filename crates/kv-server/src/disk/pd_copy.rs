@@ -1,6 +1,6 @@
 //! The parts of PD's state that must survive the loss of PD: the jumps of the TSO, and the GC safe points.
 //!
-//! Each store keeps a copy in its engine. Release 0.3.0 neither reads nor updates it. All functions may block.
+//! Each store keeps a copy in its engine. All functions may block.
 
 use anyhow::Context;
 use base::ClockMap;

@@ -3,10 +3,11 @@
 //! If only other members reach the leader, one of them relays all of this ([`client::relay`]).
 
 use std::pin::pin;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use base::{ClusterId, ClusterLevel, MonoTime, RegionId, Ts};
+use base::{ClusterId, MonoTime, RegionId, Ts};
 use client::relay::{CHECK_AFTER, CHECK_INTERVAL, Path, probe};
 use futures::{FutureExt as _, StreamExt};
 use parking_lot::Mutex;
@@ -24,7 +25,7 @@ use tonic::transport::Channel;
 use tracing::{info, warn};
 
 use super::heartbeats::Heartbeats;
-use super::rpcs::{CallError, call, check, of_header};
+use super::rpcs::{CallError, call, call_tikv, check, of_header};
 use super::tso_stream::TsoStream;
 use super::{
     BACKOFF_MAX, BACKOFF_MIN, Error, Failure, NO_LEADER, PdEvent, PdEventHandler, TIMED_OUT, is_delay, retry, unsupported,
@@ -51,6 +52,8 @@ const PATH_CHANGED: &str = "the path to PD's leader changed";
 /// A connection to PD that follows its leader.
 pub struct Remote {
     cluster: ClusterId,
+    /// Whether the leader that was found last is TiKV's PD.
+    is_tikv: AtomicBool,
     dialer: Dialer,
     /// The configured URLs. They are never dropped, because they may be DNS names that stay valid when all members are replaced.
     configured: Vec<String>,
@@ -121,6 +124,7 @@ impl Remote {
         let heartbeats = Arc::<Heartbeats>::default();
         let remote = Arc::new(Remote {
             cluster: found.cluster,
+            is_tikv: found.is_tikv.into(),
             dialer: dialer.clone(),
             configured: endpoints,
             leader,
@@ -140,6 +144,10 @@ impl Remote {
 
     pub fn cluster(&self) -> ClusterId {
         self.cluster
+    }
+
+    pub fn is_tikv(&self) -> bool {
+        self.is_tikv.load(Ordering::Relaxed)
     }
 
     pub fn is_relayed(&self) -> bool {
@@ -193,6 +201,7 @@ impl Remote {
         let attempt = async {
             match request {
                 Request::Tso { count } => self.timestamps(connection, count).await,
+                other if self.is_tikv() => call_tikv(client, self.header(), other).await,
                 other => call(client, self.header(), other).await,
             }
         };
@@ -273,6 +282,7 @@ impl Remote {
         endpoints.extend(others);
         let found = find_leader(&endpoints, &self.dialer, Some(self.cluster)).await?;
         self.leader.lock().endpoints = found.endpoints;
+        self.is_tikv.store(found.is_tikv, Ordering::Relaxed);
         self.switch_to(found.connection.clone());
         Ok(found.connection)
     }
@@ -337,6 +347,7 @@ async fn check_paths(remote: Weak<Remote>, mut paths: watch::Receiver<Path>, dou
 
 struct Found {
     cluster: ClusterId,
+    is_tikv: bool,
     /// All members' URLs.
     endpoints: Vec<String>,
     connection: Arc<Connection>,
@@ -407,6 +418,8 @@ async fn leader_via(endpoint: &str, dialer: &Dialer, to_ask: &mut Vec<String>) -
     }
     Ok(Found {
         cluster,
+        // Ferrite's PD has offered timestamps in frames since its first release.
+        is_tikv: !leader.ferrite_tso_frames,
         endpoints,
         connection,
     })
@@ -450,12 +463,14 @@ async fn send_heartbeats(remote: Weak<Remote>, heartbeats: Arc<Heartbeats>, on_p
     loop {
         let Some(link) = remote.upgrade() else { return };
         let (header, mut paths, connection) = (link.header(), link.path.subscribe(), link.connection().await);
+        // TiKV's PD sends no receipts, so a store that waited for one would never send its second batch.
+        let has_receipts = !link.is_tikv();
         drop(link);
         let reason = match connection {
             Ok(connection) => {
-                let opened = MonoTime::now();
+                let (opened, client) = (MonoTime::now(), PdClient::new(connection.channel.clone()));
                 let status = tokio::select! {
-                    status = open_stream(connection.channel.clone(), header, &heartbeats, &on_pd_event) => status,
+                    status = run_stream(client, header, has_receipts, &heartbeats, &on_pd_event) => status,
                     _ = paths.wait_for(|path| *path != connection.path) => Status::unavailable(PATH_CHANGED),
                 };
                 if MonoTime::now().since(opened) > BACKOFF_MAX {
@@ -472,15 +487,6 @@ async fn send_heartbeats(remote: Weak<Remote>, heartbeats: Arc<Heartbeats>, on_p
         tokio::time::sleep(backoff).await;
         backoff = (backoff * 2).min(REOPEN_PAUSE_MAX);
     }
-}
-
-/// Runs a stream in the form that the cluster level allows. A stream that is open when the level rises keeps its form.
-async fn open_stream(channel: Channel, header: RequestHeader, heartbeats: &Heartbeats, on_pd_event: &PdEventHandler) -> Status {
-    let has_receipts = match call(channel.clone(), header.clone(), Request::ClusterLevel).await {
-        Err(CallError::Status(status)) => return status,
-        reply => matches!(reply, Ok(Reply::ClusterLevel(level)) if level >= ClusterLevel::V0_6),
-    };
-    run_stream(PdClient::new(channel), header, has_receipts, heartbeats, on_pd_event).await
 }
 
 /// Sends heartbeats and passes the responses to `on_pd_event` until the stream breaks.

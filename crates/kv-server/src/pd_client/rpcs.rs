@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use base::{ClockMap, RegionId};
+use base::{ClockMap, ClusterLevel, RegionId};
 use pd::{ClusterRequest, Liveness, RegionInfo, Reply, Request, StoreLimits, StoreView};
 use proto::ferrite_clock::GetJumpsRequest;
 use proto::ferrite_clock::clock_client::ClockClient;
@@ -42,6 +42,19 @@ pub fn check(header: Option<ResponseHeader>) -> Result<(), CallError> {
     header
         .and_then(|header| header.error)
         .map_or(Ok(()), |error| Err(CallError::Header(error)))
+}
+
+/// Like [`call`], for TiKV's PD. The requests that only Ferrite's PD serves get the reply of a cluster without that feature. They
+/// still make a round trip, from which a store knows that it reaches PD.
+pub async fn call_tikv(channel: Channel, header: RequestHeader, request: Request) -> Result<Reply, CallError> {
+    let reply = match request {
+        Request::ClusterLevel => Reply::ClusterLevel(ClusterLevel::OLDEST),
+        Request::ClockMap => Reply::Done,
+        Request::Cluster(ClusterRequest::WantedRegions { .. }) => Reply::WantedRegions(Vec::new()),
+        Request::Tenants(_) => Reply::TenantSync(Box::default()),
+        other => return call(channel, header, other).await,
+    };
+    call(channel, header, Request::IsBootstrapped).await.map(|_| reply)
 }
 
 pub async fn call(channel: Channel, header: RequestHeader, request: Request) -> Result<Reply, CallError> {
@@ -157,20 +170,18 @@ pub async fn call(channel: Channel, header: RequestHeader, request: Request) -> 
             let response = FailoverClient::new(channel).get_wanted_regions(request).await?.into_inner();
             Ok(Reply::WantedRegions(response.region_ids.into_iter().map(RegionId).collect()))
         }
-        Request::ClockMap => match ClockClient::new(channel).get_jumps(GetJumpsRequest { header }).await {
-            Ok(response) => {
-                let response = response.into_inner();
-                check(response.header)?;
-                Ok(Reply::ClockMap(ClockMap::new(pd::tso::decode_jumps(&response.jumps))))
-            }
-            // TiKV's PD, or release 0.3.0.
-            Err(status) if status.code() == tonic::Code::Unimplemented => Ok(Reply::Done),
-            Err(status) => Err(status.into()),
-        },
-        Request::Gc(kind @ (pd::GcRequest::SafePoints | pd::GcRequest::DistinctSafePoints)) => {
+        Request::ClockMap => {
+            let response = ClockClient::new(channel)
+                .get_jumps(GetJumpsRequest { header })
+                .await?
+                .into_inner();
+            check(response.header)?;
+            Ok(Reply::ClockMap(ClockMap::new(pd::tso::decode_jumps(&response.jumps))))
+        }
+        Request::Gc(pd::GcRequest::DistinctSafePoints) => {
             let request = GetAllKeyspacesGcStatesRequest {
                 header: header.clone(),
-                ferrite_only_distinct: matches!(kind, pd::GcRequest::DistinctSafePoints),
+                ferrite_only_distinct: true,
             };
             let mut all = proto::ferrite_raft::SafePoints::default();
             match client
@@ -198,15 +209,8 @@ pub async fn call(channel: Channel, header: RequestHeader, request: Request) -> 
             Ok(Reply::SafePoints(all))
         }
         Request::Tenants(pd::TenantRequest::Sync(report)) => {
-            match TenantsClient::new(channel).sync(report).await {
-                Ok(response) => Ok(Reply::TenantSync(Box::new(response.into_inner()))),
-                // An older member cannot lead once there is a policy. Only a leader serves the second call.
-                Err(status) if status.code() == tonic::Code::Unimplemented => {
-                    let response = client.is_bootstrapped(IsBootstrappedRequest { header }).await?.into_inner();
-                    check(response.header).map(|()| Reply::TenantSync(Box::default()))
-                }
-                Err(status) => Err(status.into()),
-            }
+            let response = TenantsClient::new(channel).sync(report).await?;
+            Ok(Reply::TenantSync(Box::new(response.into_inner())))
         }
         other => unreachable!("stores do not send {other:?}"),
     }

@@ -60,7 +60,7 @@ pub fn both(error: WireError, region: &mut RegionError, own: &mut impl ErrorFiel
     region_only(error, region);
 }
 
-/// Like [`either`], for transactional reads of several pairs. Older clients do not know the own field, so a pair repeats it.
+/// Like [`either`], for transactional reads of several pairs. Older TiKV clients do not know the own field, so a pair repeats it.
 pub fn with_pair(error: WireError, region: &mut RegionError, own: &mut impl ErrorField, pairs: &mut Vec<KvPair>) {
     if !matches!(error, WireError::Region(_)) {
         pairs.set(error.clone());

@@ -52,7 +52,7 @@ pub fn of(units: Units, timeline: Timeline, trace: &Trace) -> Box<ExecDetailsV2>
     let process = process.min(total.saturating_sub(wait));
     let kv_read = if work.jobs.is_some() { Duration::ZERO } else { total };
     Box::new(ExecDetailsV2 {
-        // Older clients read only these.
+        // Older TiKV clients read only these.
         time_detail: Some(TimeDetail {
             wait_wall_time_ms: wait.as_millis() as u64,
             process_wall_time_ms: process.as_millis() as u64,

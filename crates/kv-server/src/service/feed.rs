@@ -31,8 +31,6 @@ use tonic::{Request, Response, Status, Streaming, async_trait};
 
 use super::envelope::Envelope;
 use super::{Arrival, Identity, error_response};
-use crate::adapters::feed::upgrade::find_old_store;
-use crate::pd_client::PdLink;
 
 /// A request has two keys and a name.
 const REQUEST_BYTES_MAX: usize = 1 << 20;
@@ -42,7 +40,6 @@ const MULTIPLEXING: &str = "stream-multiplexing";
 #[derive(Clone)]
 pub struct FeedService {
     feeds: Arc<Feeds>,
-    link: Arc<dyn PdLink>,
     identity: Identity,
 }
 
@@ -50,8 +47,8 @@ type Requests = Request<Streaming<ChangeDataRequest>>;
 type Events = Result<Response<BoxStream<ChangeDataEvent>>, Status>;
 
 impl FeedService {
-    pub fn new(feeds: Arc<Feeds>, link: Arc<dyn PdLink>, identity: Identity) -> FeedService {
-        FeedService { feeds, link, identity }
+    pub fn new(feeds: Arc<Feeds>, identity: Identity) -> FeedService {
+        FeedService { feeds, identity }
     }
 
     pub fn change_data_server(&self) -> ChangeDataServer {
@@ -74,7 +71,7 @@ impl FeedService {
         let is_admin = !requests.metadata().contains_key(listen::NOT_ADMIN.as_str());
         session.restrict(move |registration| {
             // A continuous backup covers keyspaces in any state, as a full backup does.
-            if is_admin && follower_of(registration) == Follower::Backup {
+            if is_admin && registration.follower == Follower::Backup {
                 return Ok(());
             }
             if registration.is_for_all_keyspaces && caller.has_all_keys(Access::Read) {
@@ -107,21 +104,6 @@ impl FeedService {
         }
         envelope.ctx.replica_read = false;
         Ok(envelope.into_call(Arrival::read(limits::grpc_timeout(request.metadata()))))
-    }
-
-    /// Returns why the cluster cannot journal raw writes. An older store would neither write nor receive the journal.
-    async fn find_obstacle(&self) -> Result<Option<String>, Status> {
-        let old = find_old_store(&*self.link).await;
-        let old = old.map_err(|error| Status::unavailable(base::log::chain(&error).to_string()))?;
-        Ok(old.map(|store| format!("store {store} does not support raw feeds; upgrade or remove it first")))
-    }
-}
-
-/// A continuous backup of release 0.3.0 does not set the field, and is known only by its name.
-fn follower_of(registration: &Registration) -> Follower {
-    match registration.follower {
-        Follower::None if registration.name == "backup follow" => Follower::Backup,
-        declared => declared,
     }
 }
 
@@ -176,9 +158,6 @@ impl feeds_server::Feeds for FeedService {
         let range = Range { start, end };
         if let Err(error) = feed::check_bounds(&range) {
             return Ok(rejection(error.to_string()));
-        }
-        if enable && let Some(obstacle) = self.find_obstacle().await? {
-            return Ok(rejection(obstacle));
         }
         Ok(response(self.feeds.set_raw_feed(&call, &range, enable).await))
     }

@@ -23,7 +23,7 @@ use tls::Dialer;
 use tonic::transport::Channel;
 use tonic::{Code, Request, Status};
 
-use crate::pd_client::PdLink;
+use crate::pd_client::{PdLink, peers};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -58,8 +58,10 @@ impl LeaderStores {
             return Ok(channel.clone());
         }
         let unavailable = |error: &dyn std::error::Error| Status::unavailable(base::log::chain(error).to_string());
-        let found = self.link.store(store, deadline).await.map_err(|error| unavailable(&error))?;
-        let endpoint = self.dialer.endpoint(&found.address).map_err(|error| unavailable(&error))?;
+        let address = peers::address(&*self.link, store, deadline)
+            .await
+            .map_err(Status::unavailable)?;
+        let endpoint = self.dialer.endpoint(&address).map_err(|error| unavailable(&error))?;
         let endpoint = endpoint
             .connect_timeout(CONNECT_TIMEOUT)
             .tcp_nodelay(true)
@@ -119,18 +121,6 @@ impl Replication for LeaderStores {
 
     fn propose(&self, ctx: &kv::Context, ingest: Ingest, reply: kv::Reply<()>) {
         self.raft.ingest(ctx.clone(), ingest, reply);
-    }
-
-    fn tolerates_missing_files(&self, store: StoreId, deadline: MonoTime) -> BoxFuture<'_, bool> {
-        let tolerates = self.link.store(store, deadline).map(move |found| {
-            let tolerates = found.is_ok_and(|found| pd::upgrade::store_level(&found) >= pd::upgrade::STORE_LEVEL_REBUILD);
-            if !tolerates {
-                // It may have been upgraded since its description was cached.
-                self.link.forget_store(store);
-            }
-            tolerates
-        });
-        tolerates.boxed()
     }
 }
 

@@ -5,7 +5,7 @@
 use std::sync::Arc;
 
 use anyhow::Context;
-use base::{ClusterLevel, Ts};
+use base::Ts;
 use engine::kv::{FeedState, Range, Tap, breaks, feed_state};
 use engine::{Batch, Engine};
 use proto::ferrite_raft::{Cause, RangeEvent};
@@ -16,10 +16,6 @@ use crate::pd_client::{PdLink, deadline};
 
 /// Makes watches reject the checkpoints of earlier clusters. Call it before writing the first regions.
 pub async fn record_creation(link: &dyn PdLink, engine: Arc<dyn Engine>) -> anyhow::Result<()> {
-    // Release 0.3.0 would also reject the checkpoints that mean "from the beginning".
-    if link.cluster_level(deadline()).await.context("get the cluster level")? < ClusterLevel::V0_4 {
-        return Ok(());
-    }
     let now = link.timestamp(deadline()).await.context("get a timestamp")?;
     let events = breaks::of_all_data(Cause::Creation, &Range::default(), Ts(0)..now);
     record(engine, events.into(), Batch::new()).await

@@ -16,8 +16,7 @@ const TIMEOUT: Duration = Duration::from_secs(1);
 pub(super) async fn wake_wanted_regions(link: &dyn PdLink, raft: &RaftStore) {
     loop {
         let failed = raft.stores_in_failover();
-        // PD serves the request from the cluster level at which it learns of broken links.
-        if failed.is_empty() || !raft.shares_links() {
+        if failed.is_empty() {
             tokio::time::sleep(CHECK_INTERVAL).await;
             continue;
         }

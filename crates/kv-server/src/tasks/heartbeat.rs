@@ -158,7 +158,6 @@ impl StoreHeartbeat {
         let (used, available) = (usage.used.0, usage.free.0);
         let capacity = used + available;
         CAPACITY.set(i64::try_from(capacity).unwrap_or(i64::MAX));
-        let shares_links = self.raft.shares_links();
         let stats = StoreStats {
             store_id: self.raft.store_id().0,
             capacity,
@@ -171,8 +170,8 @@ impl StoreHeartbeat {
             interval: self.announced_interval(),
             ferrite_log_mark: Some(self.marks.latest()),
             ferrite_reserve: self.reserve.0,
-            ferrite_links: if shares_links { self.raft.links() } else { Vec::new() },
-            ferrite_is_relayed: shares_links && self.link.is_relayed(),
+            ferrite_links: self.raft.links(),
+            ferrite_is_relayed: self.link.is_relayed(),
             slow_score: match self.raft.disk_health().worst().state {
                 DiskState::Healthy => SCORE_HEALTHY,
                 DiskState::Slow => SCORE_SLOW,

@@ -131,7 +131,7 @@ impl Witnesses {
         }
     }
 
-    /// Returns the ledgers of those of `stores` that respond within `time`. Release 0.3.0 has none.
+    /// Returns the ledgers of those of `stores` that respond within `time`.
     pub async fn ask(&mut self, stores: &[Store], time: Duration) -> Vec<(StoreId, Ledger)> {
         let others = stores.iter().filter(|store| store.id != self.me.0 && has_address(store));
         let calls = Vec::from_iter(others.map(|store| timeout(time, self.ask_one(store))));

@@ -62,8 +62,6 @@ const RESOLVE_REGIONS_MAX: usize = 256;
 /// PD holds the lock-free ranges of all stores at once. GC scans those that do not fit.
 const LOCK_FREE_BYTES_MAX: usize = 8 << 20;
 const RESOLVE_REQUESTS_MAX: usize = 8;
-/// The concurrent requests for single regions that replace one such request.
-const SINGLE_REQUESTS_MAX: usize = 16;
 
 /// Computes a store's resolved timestamp.
 pub struct StoreResolvedTs {
@@ -283,23 +281,8 @@ impl StoreResolvedTs {
             ..ProgressRequest::default()
         };
         let (_, response) = self.ask(request).await;
-        // A store of release 0.4.0 responds, but ignores the regions.
-        if response.cursor.is_some() && response.resolved.is_empty() {
-            let singles: Vec<_> = regions
-                .into_iter()
-                .map(|region| self.resolve_single(leader, region))
-                .collect();
-            return stream::iter(singles).buffer_unordered(SINGLE_REQUESTS_MAX).collect().await;
-        }
         let ids = regions.into_iter().map(|region| region.region_id);
         ids.zip(response.resolved.into_iter().map(Ts)).collect()
-    }
-
-    async fn resolve_single(&self, leader: StoreId, request: SafeTsRequest) -> (u64, Ts) {
-        let region = request.region_id;
-        let response = self.stores.safe_ts(leader, request, MonoTime::now() + STEP_TIMEOUT).await;
-        let response = response.ok().filter(|response| response.region_error.is_none());
-        (region, Ts(response.map_or(0, |response| response.safe_ts)))
     }
 }
 

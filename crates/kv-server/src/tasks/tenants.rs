@@ -11,7 +11,6 @@ mod survey;
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
@@ -19,7 +18,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, bail};
-use base::{ClusterLevel, KeyRange, MonoTime, SharedLevel, StoreId};
+use base::{KeyRange, MonoTime, StoreId};
 use engine::Engine;
 use net::tenants::Registry;
 use proto::ferrite_tenant::{Enforcement, Policy, Revocation, SyncRequest, Usage};
@@ -47,7 +46,6 @@ pub struct Enforcer {
     store: StoreId,
     link: Arc<dyn PdLink>,
     registry: Registry,
-    level: SharedLevel,
     exchange: Exchange,
     /// Absent unless the store has keyspaces. On API V1, their keys are ordinary keys.
     engine: Option<Arc<dyn Engine>>,
@@ -85,7 +83,6 @@ impl Enforcer {
         link: Arc<dyn PdLink>,
         registry: Registry,
         (engine, api): (Arc<dyn Engine>, ApiVersion),
-        level: SharedLevel,
         dir: &Path,
     ) -> anyhow::Result<Enforcer> {
         recall(dir, &registry);
@@ -94,7 +91,6 @@ impl Enforcer {
             store,
             link,
             registry,
-            level,
             exchange: Exchange::new(net::random_id()),
             survey: engine.clone().map(Survey::new),
             engine,
@@ -134,8 +130,7 @@ impl Enforcer {
     /// `raft` is absent while the store starts.
     async fn sync(&mut self, raft: Option<&RaftStore>) -> Result<(), pd_client::Error> {
         let known = self.registry.rules();
-        let is_numbered = self.level.get() >= ClusterLevel::V0_6;
-        let usage = self.measure(raft, known.policy(), is_numbered).await;
+        let usage = self.measure(raft, known.policy()).await;
         // `server.require-grants` does not count. PD would turn grants on, and a restore would then keep the empty list.
         let was_enforced = is_on(known.policy(), self.has_marker);
         let mut request = SyncRequest {
@@ -144,7 +139,7 @@ impl Enforcer {
             was_enforced,
             usage,
             lost_revocations: self.lost.as_ref().map(|(_, lost)| lost.clone()).unwrap_or_default(),
-            ..self.exchange.report(known.policy(), is_numbered)
+            ..self.exchange.report(known.policy())
         };
         let response = self.link.sync_tenants(&mut request, deadline()).await;
         self.exchange.on_sent(&request);
@@ -162,19 +157,13 @@ impl Enforcer {
     }
 
     /// Measures what has changed, and returns the rates since the last call.
-    async fn measure(&mut self, raft: Option<&RaftStore>, policy: &Policy, is_numbered: bool) -> Vec<Usage> {
+    async fn measure(&mut self, raft: Option<&RaftStore>, policy: &Policy) -> Vec<Usage> {
         let (Some(survey), Some(raft), exchange) = (&mut self.survey, raft, &mut self.exchange) else {
             return Vec::new();
         };
         let now = MonoTime::now();
         let elapsed = now.since(std::mem::replace(&mut self.reported_at, now)).max(INTERVAL);
-        let mut usage = BTreeMap::from_iter(
-            exchange
-                .quotas
-                .take_rates(elapsed)
-                .into_iter()
-                .map(|each| (each.keyspace, each)),
-        );
+        let usage = exchange.quotas.take_rates(elapsed);
         let version = raft.led_version();
         if self.led_version.replace(version) != Some(version) {
             let led = raft.led_regions().into_iter();
@@ -183,13 +172,9 @@ impl Enforcer {
                 .set_led(led.map(|region| KeyRange::new(&region.start_key, &region.end_key)).collect());
         }
         survey.find_changes(exchange);
-        if is_numbered {
-            survey.maybe_poll(&mut exchange.parts, policy);
-        } else {
-            survey.add_totals(exchange, policy, &mut usage).await;
-        }
+        survey.maybe_poll(&mut exchange.parts, policy);
         survey.measure(&mut exchange.parts).await;
-        usage.into_values().collect()
+        usage
     }
 
     /// After a failure, the next call tries again.

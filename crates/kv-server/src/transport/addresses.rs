@@ -9,17 +9,18 @@ use futures::FutureExt;
 use parking_lot::Mutex;
 
 use crate::pd_client::{Error, PdLink};
-use crate::transport::Resolve;
+use crate::transport::{OldStores, Resolve};
 
 /// The PD timeouts for a store's first lookup and for later ones. The second is short, because regions must be able to elect a
 /// leader without PD.
 const FIRST_LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
 const REFRESH_TIMEOUT: Duration = Duration::from_secs(1);
 
-pub fn resolve(link: Arc<dyn PdLink>) -> Resolve {
+/// An [old store](OldStores) has no address.
+pub fn resolve(link: Arc<dyn PdLink>, old_stores: OldStores) -> Resolve {
     let known = Arc::new(Mutex::new(BTreeMap::<StoreId, String>::new()));
     Arc::new(move |store| {
-        let (link, known) = (link.clone(), known.clone());
+        let (link, known, old_stores) = (link.clone(), known.clone(), old_stores.clone());
         async move {
             let last = known.lock().get(&store).cloned();
             let timeout = if last.is_some() {
@@ -34,6 +35,10 @@ pub fn resolve(link: Arc<dyn PdLink>) -> Resolve {
                     last.ok_or_else(|| "the store has not started since the cluster moved".to_owned())
                 }
                 (Ok(found), _) => {
+                    if let Err(error) = old_stores.check(&found) {
+                        known.lock().remove(&store);
+                        return Err(error.to_string());
+                    }
                     known.lock().insert(store, found.address.clone());
                     Ok(found.address)
                 }
@@ -59,7 +64,13 @@ mod tests {
         must_bootstrap(&mut pd.client().await).await;
         let (endpoints, deadline) = ([pd.address.to_string()], MonoTime::now() + FIRST_LOOKUP_TIMEOUT);
         let link = StorePd::connect(&endpoints, &tls::Dialer::plain(), Arc::new(|_| {}), deadline).await;
-        let resolve = resolve(Arc::new(link.expect("it listens")));
+        let link = Arc::new(link.expect("it listens"));
+        let upgraded = proto::metapb::Store {
+            labels: vec![pd::upgrade::store_level_label()],
+            ..store(1)
+        };
+        link.put_store(upgraded, deadline).await.expect("it registers");
+        let resolve = resolve(link, OldStores::default());
         assert_eq!(resolve(StoreId(1)).await, Ok(store(1).address));
         let _dir = pd.stop().await;
         assert_eq!(resolve(StoreId(1)).await, Ok(store(1).address));

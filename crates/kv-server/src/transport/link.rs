@@ -1,7 +1,7 @@
 //! The link to one other store: one connection for [control messages](is_control), and one for data.
 //!
 //! A large entry can take seconds on a slow network. Heartbeats that waited behind it would cost every region of the store its
-//! leader. Both connections speak the same protocol, so the receiver need not tell them apart and may run any release.
+//! leader. Both connections speak the same protocol, so the receiver need not tell them apart.
 //!
 //! The two are opened and closed together. Otherwise heartbeats could keep a leader in office whose entries reach nobody.
 

@@ -8,7 +8,7 @@ pub static SENT: LazyLock<IntCounter> =
     LazyLock::new(|| base::metrics::counter("ferrite_server_raft_messages_sent_total", "Raft messages sent."));
 pub static RECEIVED: LazyLock<IntCounter> =
     LazyLock::new(|| base::metrics::counter("ferrite_server_raft_messages_received_total", "Raft messages received."));
-/// `reason`: full, repeat, broken, no_store, wrong_store.
+/// `reason`: full, repeat, broken, no_store, wrong_store, old_store.
 pub static DROPPED: LazyLock<IntCounterVec> = LazyLock::new(|| {
     base::metrics::counters(
         "ferrite_server_raft_messages_dropped_total",

@@ -22,7 +22,7 @@ use txn::gc::SafePoint;
 use super::pacing::{self, Pacing};
 use super::slots::{Priority, Slot};
 use super::transfers::{Stream, Transfers};
-use super::{MESSAGE_MAX, frames, incoming, metrics};
+use super::{MESSAGE_MAX, OldStores, frames, incoming, metrics};
 use crate::transport::TransportConfig;
 
 /// The timeout for the next part of a snapshot. It frees the slot of a stalled sender for others.
@@ -53,6 +53,7 @@ pub struct Receiver {
     pub deliver_snapshot: Deliver,
     pub begin: BeginSnapshot,
     safe_point: SafePoint,
+    old_stores: OldStores,
     transfers: Transfers,
     pacing: Arc<Pacing>,
 }
@@ -74,9 +75,15 @@ impl Receiver {
             deliver_snapshot,
             begin,
             safe_point,
+            old_stores: OldStores::default(),
             transfers: Transfers::default(),
             pacing: Arc::new(Pacing::new(config)),
         }
+    }
+
+    /// Makes it drop the messages and snapshots of these stores.
+    pub fn without(self, old_stores: OldStores) -> Receiver {
+        Receiver { old_stores, ..self }
     }
 
     /// Changes the concurrency and the rates of incoming Raft snapshots. `store_limit` is this store's, or zero if it is unknown.
@@ -109,6 +116,14 @@ impl Receiver {
             .iter()
             .try_for_each(|message| self.check_store(message))
             .map_err(rejected)?;
+        // All messages of a frame come from one store.
+        if batch
+            .messages
+            .first()
+            .is_some_and(|first| self.old_stores.drops(first, batch.messages.len()))
+        {
+            return Ok(());
+        }
         metrics::RECEIVED.inc_by(batch.messages.len() as u64);
         self.raise_safe_points(batch.safe_point, batch.safe_points);
         (self.deliver)(batch.messages);
@@ -196,6 +211,11 @@ impl Receiver {
             .message
             .ok_or_else(|| Status::invalid_argument("the snapshot header has no raft message"))?;
         self.check_store(&message)?;
+        if self.old_stores.drops(&message, 1) {
+            return Err(Status::failed_precondition(
+                "the sender has registered with a release that this store does not work with",
+            ));
+        }
         self.raise_safe_points(head.safe_point, head.safe_points);
         let (stream, held) = self.transfers.begin(head.transfer).await;
         let receiving = match held.filter(|held| held.chunks() == head.first_chunk) {

@@ -174,12 +174,8 @@ async fn send_remaining(
     let mut client = StoreTransportClient::new(channel).max_encoding_message_size(MESSAGE_MAX);
     let cluster_id = network.0.cluster.0;
     let transfer = made.number() ^ to.0;
-    let first_chunk = match client.held_snapshot(SnapshotTransfer { cluster_id, transfer }).await {
-        Ok(held) => held.into_inner().chunks,
-        // The receiver runs an older release, which cannot resume transfers.
-        Err(status) if status.code() == Code::Unimplemented => 0,
-        Err(status) => return Err(status),
-    };
+    let held = client.held_snapshot(SnapshotTransfer { cluster_id, transfer }).await?;
+    let first_chunk = held.into_inner().chunks;
     if first_chunk > 0 {
         info!(
             region_id = message.region_id,
@@ -232,7 +228,7 @@ fn start_reader(made: Arc<OutgoingSnapshot>, first_chunk: u64) -> (mpsc::Receive
             pacing::maybe_lower_thread_priority(number);
             number += 1;
             sender
-                .blocking_send(made.to_wire(part))
+                .blocking_send(part.into_compressed_wire())
                 .map_err(|_| io::ErrorKind::BrokenPipe.into())
         });
         drop(made);

@@ -23,6 +23,7 @@ use super::queue::Queue;
 use super::*;
 
 mod connections;
+mod old_stores;
 mod queueing;
 mod slow_links;
 

@@ -11,7 +11,7 @@ use engine::kv::{self, RegionView, SnapshotRef};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use kv_server::disk::pd_copy;
-use kv_server::pd_client::{PdLink, deadline};
+use kv_server::pd_client::{PdLink, deadline, peers};
 use kv_server::stats::load::{self, LoadStats};
 use kv_server::tasks::split::Splitter;
 use kv_server::tasks::stale_peers::StalePeers;
@@ -84,9 +84,9 @@ impl DetectorLocator for Cluster {
         let (link, own) = (self.link.clone(), self.raft.store_id());
         async move {
             let leader = link.leader_of(Bytes::new(), deadline()).await.ok()??;
-            let store = link.store(leader, deadline()).await.ok()?;
+            let address = peers::address(&*link, leader, deadline()).await.ok()?;
             // PD may not know yet that this store has lost the leadership.
-            (leader != own).then_some(store.address)
+            (leader != own).then_some(address)
         }
         .boxed()
     }

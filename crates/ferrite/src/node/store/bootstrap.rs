@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use anyhow::Context;
 use base::durable::sync_dir;
-use base::level::ClusterLevel;
 use base::{MonoTime, RegionId, StoreId, codec};
 use bytes::Bytes;
 use engine::{Batch, Cf, Engine, keys};
@@ -158,10 +157,9 @@ async fn first_regions(config: &Config, link: &dyn PdLink, store: StoreId) -> an
     let txn = config.pd.split_txn_keys.iter().chain(&of_pd.txn).map(|key| encoded(key));
     let mut boundaries: Vec<Bytes> = raw.chain(txn).collect();
     let after_raw_keys = pd::cluster::raw_boundary::key();
-    if config.server.api_version == ApiVersion::V2 && boundaries.iter().all(|key| *key < after_raw_keys) {
-        // TiKV's PD, which has the lowest level, accepts only one first region and adds this boundary itself.
-        let level = link.cluster_level(deadline()).await.context("get the cluster level")?;
-        boundaries.extend((level > ClusterLevel::V0_3).then_some(after_raw_keys));
+    // TiKV's PD accepts only one first region, and adds this boundary itself.
+    if config.server.api_version == ApiVersion::V2 && !link.is_tikv() && boundaries.iter().all(|key| *key < after_raw_keys) {
+        boundaries.push(after_raw_keys);
     }
     boundaries.sort();
     boundaries.dedup();

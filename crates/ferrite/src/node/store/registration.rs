@@ -5,9 +5,8 @@ use std::time::Duration;
 
 use anyhow::Context;
 use base::{StoreId, WallTime};
-use kv_server::adapters::feed;
-use kv_server::disk::pd_copy;
-use kv_server::pd_client::{PdLink, deadline};
+use kv_server::disk::{migrate, pd_copy};
+use kv_server::pd_client::{PdLink, deadline, peers};
 use kv_server::tasks::marks::Marks;
 use proto::API_LABEL;
 use proto::metapb::{Store, StoreLabel};
@@ -27,8 +26,6 @@ pub const ACTION: &str = "register the store with the placement driver";
 
 pub struct Registration {
     pub id: StoreId,
-    /// Whether change feeds must wait until no store of an old release is left.
-    pub is_upgrading: bool,
     pub safe_point: SafePoint,
     pub marks: Marks,
     /// The stores that PD listed before this one registered.
@@ -60,18 +57,26 @@ impl Registration {
         };
         record_api_version(&disk.dir, config.server.api_version)?;
         disk.maybe_bootstrap(config, link, &meta).await?;
-        let is_upgrading = feed::upgrade::check(link, disk.engine.clone()).await?;
-        link.put_store(meta.clone(), deadline()).await.context(ACTION)?;
 
         // Load the safe point before serving reads or receiving data, because a previous run may have garbage-collected up to it.
+        let of_pd = link.gc_safe_point(deadline()).await.context("get the GC safe point")?;
         let safe_point = SafePoint::default();
-        safe_point.raise_each(&link.gc_safe_point(deadline()).await.context("get the GC safe point")?);
+        safe_point.raise_each(&of_pd);
+        let now = link.timestamp(deadline()).await.context("get a timestamp")?;
+        let (engine, record) = (
+            disk.engine.clone(),
+            view.stores.iter().find(|other| other.id == id.0).cloned(),
+        );
+        let saved = blocking(move || {
+            migrate::record_lost_history(&*engine, record.as_ref(), &of_pd, now)?;
+            pd_copy::read_safe_points(&*engine)
+        });
         // PD's is lower after a recovery.
-        let engine = disk.engine.clone();
-        safe_point.raise_each(&blocking(move || pd_copy::read_safe_points(&*engine)).await?);
+        safe_point.raise_each(&saved.await?);
+
+        link.put_store(meta.clone(), deadline()).await.context(ACTION)?;
         Ok(Registration {
             id,
-            is_upgrading,
             safe_point,
             marks,
             stores: view.stores.clone(),
@@ -79,8 +84,9 @@ impl Registration {
         })
     }
 
-    /// Returns a task that registers the store again whenever PD has other addresses for it. For example, the registration
-    /// of an earlier run may arrive late, or PD may be recovered from a member that has missed the latest one.
+    /// Returns a task that registers the store again whenever PD has other addresses or too old a release for it. For
+    /// example, the registration of an earlier run may arrive late, or PD may be recovered from a member that has missed the
+    /// latest one.
     pub fn reconcile(&self, link: Arc<dyn PdLink>, interval: Duration) -> impl Future<Output = ()> + use<> {
         let (id, meta) = (self.id, self.meta.clone());
         async move {
@@ -95,9 +101,9 @@ impl Registration {
                         Ok(()) => warn!(
                             old = record.address,
                             new = meta.address,
-                            "corrected this store's address in PD"
+                            "corrected this store's record in PD"
                         ),
-                        Err(error) => warn!(%error, "failed to correct this store's address in PD"),
+                        Err(error) => warn!(%error, "failed to correct this store's record in PD"),
                     }
                 }
             }
@@ -109,7 +115,9 @@ impl Registration {
 fn is_outdated(record: &Store, own: &Store) -> bool {
     let run = |store: &Store| (store.ferrite_log_mark.map(|mark| mark.run), store.start_timestamp);
     let differs = record.address != own.address || record.status_address != own.status_address;
-    differs && run(record) <= run(own) && !pd::state::is_tombstone(record)
+    // The other stores would cut this one off.
+    let is_old = peers::check_floor(record).is_err();
+    (differs || is_old) && run(record) <= run(own) && !pd::state::is_tombstone(record)
 }
 
 /// Returns the description that PD keeps of this store.

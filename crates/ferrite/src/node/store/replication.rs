@@ -7,7 +7,7 @@ use kv_server::service::Identity;
 use kv_server::stats::load::LoadStats;
 use kv_server::tasks::stale_peers::StalePeers;
 use kv_server::transport::service::{BeginSnapshot, Deliver, Receiver};
-use kv_server::transport::{Network, addresses};
+use kv_server::transport::{Network, OldStores, addresses};
 use net::doorbell::Doorbell;
 use raftstore::Transport;
 use raftstore::shell::{Parts, RaftStore};
@@ -22,6 +22,8 @@ pub struct Replication {
     pub network: Network,
     /// Receives them.
     pub receiver: Receiver,
+    /// The stores that both leave out.
+    pub old_stores: OldStores,
     /// The load of each region, which its heartbeats report.
     pub loads: Arc<LoadStats>,
 }
@@ -30,12 +32,13 @@ impl Replication {
     pub(super) async fn start(base: &Base<'_>) -> anyhow::Result<Replication> {
         let Identity { cluster, store } = base.identity();
         let (config, safe_point) = (&base.config.transport, &base.registration.safe_point);
+        let old_stores = OldStores::among(&base.registration.stores);
         let network = Network::new(
             cluster,
             safe_point.clone(),
             config,
             base.config.memory_budgets().transport,
-            addresses::resolve(base.pd.link.clone()),
+            addresses::resolve(base.pd.link.clone(), old_stores.clone()),
             base.disk.snapshots.clone(),
             base.security.dialer.clone(),
         );
@@ -49,10 +52,12 @@ impl Replication {
         let deliver: Deliver = Arc::new(move |messages| for_messages.post_messages(messages));
         let deliver_snapshot: Deliver = Arc::new(move |messages| for_received.on_messages(messages));
         let begin: BeginSnapshot = Arc::new(move |message| for_snapshots.receive_snapshot(message));
+        let receiver = Receiver::new(cluster, store, safe_point.clone(), deliver, deliver_snapshot, begin, config);
         Ok(Replication {
             raft,
             network,
-            receiver: Receiver::new(cluster, store, safe_point.clone(), deliver, deliver_snapshot, begin, config),
+            receiver: receiver.without(old_stores.clone()),
+            old_stores,
             loads,
         })
     }
@@ -66,7 +71,6 @@ fn raft_parts(base: &Base<'_>, transport: Arc<dyn Transport>, loads: Arc<LoadSta
         store,
         cluster,
         config: config.raft.clone(),
-        level: base.level.shared(),
         entry_memory: config.memory_budgets().entries,
         engine: disk.engine.clone(),
         log: disk.log.clone(),

@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use backup::store::BackupService;
 use base::WallTime;
-use kv_server::adapters::feed;
 use kv_server::disk::disk_space;
 use kv_server::stats::load;
 use kv_server::tasks::heartbeat::StoreHeartbeat;
@@ -55,7 +54,7 @@ impl Tasks {
             marks: base.registration.marks.clone(),
             limits: watch::Sender::default(),
         };
-        let mut others = vec![
+        let others = vec![
             follow_rate_limits(base, replication, backups.service, heartbeat.limits.subscribe()),
             tokio::spawn(probes::watch_store(base.status.readiness.clone(), link.clone())),
             tokio::spawn(gc::run(requests.txn.clone(), requests.cluster.clone())),
@@ -66,6 +65,7 @@ impl Tasks {
             tokio::spawn(base.registration.marks.clone().run()),
             tokio::spawn(base.registration.reconcile(link.clone(), base.config.timings.store_heartbeat)),
             watch_for_rollback(base),
+            tokio::spawn(replication.old_stores.clone().recheck(link.clone())),
             tokio::spawn(feeds.clone().run()),
             tokio::spawn(base.level.clone().run()),
             tokio::spawn(base.clock.clone().run()),
@@ -73,9 +73,6 @@ impl Tasks {
             tokio::spawn(backups.imports.sweep()),
             tokio::spawn(enforcer.run(requests.txn.clone(), replication.raft.clone())),
         ];
-        if base.registration.is_upgrading {
-            others.push(tokio::spawn(feed::upgrade::wait(link.clone(), feeds.clone())));
-        }
         Tasks {
             heartbeats: tokio::spawn(heartbeat.clone().run()),
             heartbeat,

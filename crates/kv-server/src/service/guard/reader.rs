@@ -48,7 +48,7 @@ impl Handlers {
         self.run_on_leader(context, arrival, work).await
     }
 
-    /// Older clients clean up a primary key instead of checking its status.
+    /// Older TiKV clients clean up a primary key instead of checking its status.
     pub async fn clean_up_for_tenant(
         &self,
         request: CleanupRequest,

@@ -71,7 +71,7 @@ impl Handler for RawBatchPutRequest {
     }
 
     async fn handle(self, handlers: &Handlers, arrival: Arrival) -> Result<RawBatchPutResponse, Status> {
-        #[allow(deprecated)] // Old clients still send one TTL for all pairs.
+        #[allow(deprecated)] // Older TiKV clients still send one TTL for all pairs.
         let RawBatchPutRequest {
             context,
             pairs,

@@ -3,21 +3,11 @@
 use std::pin::pin;
 use std::time::Duration;
 
-use base::{ClusterLevel, SharedLevel};
 use net::limits::{RESPONSE_BUDGET_BYTES, SMALL_RESPONSE_BYTES, Share};
 use proto::kvrpcpb::apply_mutation::Kind::{Add, Delete, Max, Min, Put};
 
 use super::txn::{Client, clients};
 use super::*;
-
-fn upgraded_clients() -> Vec<Client> {
-    let (clients, level) = (clients(), SharedLevel::default());
-    level.raise(ClusterLevel::V0_4);
-    for client in &clients {
-        client.store.service.handlers.txn.set_level(level.clone());
-    }
-    clients
-}
 
 /// The number is the operand, and its digits are the value.
 fn batch_of(client: &Client, start_ts: u64, mutations: &[(apply_mutation::Kind, &str, i64)]) -> ApplyRequest {
@@ -37,7 +27,7 @@ fn batch_of(client: &Client, start_ts: u64, mutations: &[(apply_mutation::Kind, 
 
 #[tokio::test]
 async fn a_batch_returns_its_counters_or_the_failed_check() {
-    for client in upgraded_clients() {
+    for client in clients() {
         client.must_put(&[("low", "5"), ("high", "5"), ("old", "")], 5, 6).await;
         let mutations = [
             (Put, "p", 1),
@@ -70,7 +60,7 @@ async fn a_batch_returns_its_counters_or_the_failed_check() {
 
 #[tokio::test]
 async fn a_failed_check_waits_for_the_memory_to_return_a_large_value() {
-    let (client, large) = (upgraded_clients().remove(0), "x".repeat(2 * SMALL_RESPONSE_BYTES));
+    let (client, large) = (clients().remove(0), "x".repeat(2 * SMALL_RESPONSE_BYTES));
     client.must_put(&[("large", large.as_str())], 5, 6).await;
     let mut request = batch_of(&client, 10, &[(Add, "n", 1)]);
     request.checks.push(ApplyCheck {
@@ -89,7 +79,7 @@ async fn a_failed_check_waits_for_the_memory_to_return_a_large_value() {
 
 #[tokio::test]
 async fn concurrent_adds_each_get_their_own_count_and_timestamp() {
-    for client in upgraded_clients() {
+    for client in clients() {
         let adds = (10..42).map(|start_ts| client.apply(batch_of(&client, start_ts, &[(Add, "n", 1)])));
         let responses = futures::future::join_all(adds).await.into_iter();
         let mut results: Vec<_> = responses.map(|response| (response.commit_ts, response.counters[0])).collect();
@@ -100,13 +90,9 @@ async fn concurrent_adds_each_get_their_own_count_and_timestamp() {
 }
 
 #[tokio::test]
-async fn invalid_batches_and_batches_below_level_4_are_rejected() {
+async fn invalid_batches_are_rejected() {
     let abort = async |client: &Client, request: ApplyRequest| client.apply(request).await.error.expect("it is rejected").abort;
     for client in clients() {
-        let message = abort(&client, batch_of(&client, 10, &[(Add, "n", 1)])).await;
-        assert!(message.contains("requires cluster level 4"), "{message}");
-    }
-    for client in upgraded_clients() {
         let (mut unknown, mut expiring) = (
             batch_of(&client, 10, &[(Put, "n", 1)]),
             batch_of(&client, 10, &[(Delete, "n", 1)]),

@@ -51,7 +51,6 @@ fn start_store(dir: &Path, pd: &TestPd, reporter: Arc<Trap>) -> StoreHeartbeat {
             lease: Span::millis(100),
             ..Default::default()
         },
-        level: Default::default(),
         entry_memory: ByteSize::mib(16),
         engine,
         log: log.clone(),

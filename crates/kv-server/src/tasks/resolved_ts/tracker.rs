@@ -227,7 +227,7 @@ impl Tracker {
         regions
     }
 
-    /// Returns the witnesses of a region, if it is asleep. A store without a wake log cannot be one.
+    /// Returns the witnesses of a region, if it is asleep. A store that has not responded cannot be one.
     fn witnesses(&self, own: u64, local: &Local, reports: &Reports) -> Option<Vec<u64>> {
         let region = &local.region;
         let report = |store: u64| reports.get(&(region.id, store));

@@ -12,10 +12,7 @@ use super::parts::Parts;
 pub struct Exchange {
     pub parts: Parts,
     pub quotas: Arc<Quotas>,
-    /// The keyspaces that PD has asked for in response to a report without a number.
-    pub requested: Vec<u32>,
     sequence: u64,
-    is_numbered: bool,
     /// The response to the last report was applied.
     is_answered: bool,
     /// The version of the policy that `quotas` has meters for.
@@ -31,15 +28,15 @@ impl Exchange {
         }
     }
 
-    /// Starts the next report of a store that has the policy `known`. Numbers require cluster level 6.
-    pub fn report(&mut self, known: &Policy, is_numbered: bool) -> SyncRequest {
+    /// Starts the next report of a store that has the policy `known`.
+    pub fn report(&mut self, known: &Policy) -> SyncRequest {
         self.sequence += if self.is_answered { 1 } else { 2 };
-        (self.is_numbered, self.is_answered) = (is_numbered, false);
+        self.is_answered = false;
         SyncRequest {
             version: known.version,
-            sequence: if is_numbered { self.sequence } else { 0 },
+            sequence: self.sequence,
             regions: self.parts.take_report(),
-            is_complete: is_numbered && self.parts.is_reported(),
+            is_complete: self.parts.is_reported(),
             ..SyncRequest::default()
         }
     }
@@ -60,15 +57,10 @@ impl Exchange {
         // `known` also changes when a PD member in this process applies a change.
         if self.metered.replace(policy.version) != Some(policy.version) {
             self.quotas.set_policy(policy);
-            if !self.is_numbered {
-                policy.keyspaces.iter().for_each(|each| self.parts.add_keyspace(each.id));
-            }
         }
         self.quotas.allow(&response.allowances);
         response.measure.iter().for_each(|id| self.parts.add_keyspace(*id));
-        if !self.is_numbered {
-            self.requested = response.measure;
-        } else if !response.is_incremental {
+        if !response.is_incremental {
             self.parts.start_over();
         }
         for start in response.replaced {

@@ -39,7 +39,7 @@ struct Compactor {
 
 /// Estimates the bytes of a keyspace in all replicas of this store. The raw journal does not count, because it exists for
 /// feeds and backups that the keyspace's clients do not control.
-pub fn measure(engine: &dyn Engine, keyspace: u32) -> engine::Result<u64> {
+fn measure(engine: &dyn Engine, keyspace: u32) -> engine::Result<u64> {
     spans(keyspace)
         .map(|(cf, start, end)| engine.approximate_size(cf, &start, &end))
         .sum()

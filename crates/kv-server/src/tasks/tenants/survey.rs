@@ -1,17 +1,16 @@
 //! [`Survey`]: passes the engine's changes to [`Parts`], and measures the parts that are due.
 //!
 //! The engine reports the writes of all replicas, and the ranges of flushes, compactions, ingestions and range deletions.
-//! Keyspaces are measured in turn only for an engine that reports nothing, and below cluster level 6, where a store cannot tell
-//! when PD has lost its reports.
+//! Keyspaces are measured in turn only for an engine that reports nothing.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use base::KeyRange;
 use engine::Engine;
 use engine::keys::{data_end_key, data_key};
-use proto::ferrite_tenant::{Policy, RegionSpace, Usage};
+use proto::ferrite_tenant::{Policy, RegionSpace};
 use tokio::task::{JoinHandle, spawn_blocking};
 
 use super::exchange::Exchange;
@@ -30,8 +29,6 @@ pub struct Survey {
     running: Option<JoinHandle<Measured>>,
     /// The first ID of the next turn.
     next_turn: u32,
-    /// Below cluster level 6: the latest space of each keyspace in all replicas of this store.
-    totals: BTreeMap<u32, u64>,
 }
 
 impl Survey {
@@ -40,7 +37,6 @@ impl Survey {
             engine,
             running: None,
             next_turn: 0,
-            totals: BTreeMap::new(),
         }
     }
 
@@ -67,30 +63,6 @@ impl Survey {
                 .into_iter()
                 .for_each(|keyspace| parts.refresh(keyspace));
         }
-    }
-
-    /// For a report without a number: queues the keyspaces whose turn it is, and adds the store's totals to `usage`.
-    pub async fn add_totals(&mut self, exchange: &mut Exchange, policy: &Policy, usage: &mut BTreeMap<u32, Usage>) {
-        let mut due = self.take_turn(policy);
-        due.extend(std::mem::take(&mut exchange.requested));
-        due.extend(usage.keys().filter(|keyspace| !self.totals.contains_key(keyspace)));
-        for &keyspace in &due {
-            exchange.parts.refresh(keyspace);
-            usage.entry(keyspace).or_default().keyspace = keyspace;
-        }
-        if !due.is_empty() {
-            let engine = self.engine.clone();
-            let measured = due
-                .into_iter()
-                .filter_map(move |id| Some((id, space::measure(&*engine, id).ok()?)));
-            self.totals
-                .extend(spawn_blocking(move || Vec::from_iter(measured)).await.unwrap_or_default());
-        }
-        // A report replaces the previous one, so it must not guess the space.
-        usage.retain(|keyspace, _| self.totals.contains_key(keyspace));
-        usage
-            .values_mut()
-            .for_each(|usage| usage.space_bytes = self.totals[&usage.keyspace]);
     }
 
     /// Measures the parts that are due, unless the previous round is still running.

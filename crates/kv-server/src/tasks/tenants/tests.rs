@@ -44,7 +44,11 @@ fn only_changed_keyspaces_are_measured() {
         keyspaces: (0..1000).map(|id| limited(id, 9, 0)).collect(),
         ..Default::default()
     };
-    exchange.on_response(&policy, SyncResponse::default());
+    let response = SyncResponse {
+        measure: (0..1000).collect(),
+        ..Default::default()
+    };
+    exchange.on_response(&policy, response);
     exchange.parts.set_led(vec![KeyRange::from(..boundary(900, b""))]);
     let mut round = |exchange: &mut Exchange| {
         survey.find_changes(exchange);

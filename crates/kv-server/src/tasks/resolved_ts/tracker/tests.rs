@@ -19,8 +19,6 @@ struct Cluster {
     /// The regions with a lock, and the timestamp that it allows.
     locks: BTreeMap<u64, Ts>,
     down: Option<u64>,
-    /// A store of release 0.2.0.
-    old: Option<u64>,
     /// The number of regions that listings have read.
     listed: usize,
 }
@@ -58,14 +56,14 @@ impl Cluster {
         if self.down == Some(store) {
             return ProgressResponse::default();
         }
-        let (log, is_new) = (&self.wakes[store as usize], self.old != Some(store));
+        let log = &self.wakes[store as usize];
         let report = |region_id| {
             let is_active = store == 2 && self.active.contains(&region_id);
             ReplicaProgress {
                 region_id,
                 applied: 5 + u64::from(is_active),
                 is_leader: store == 2,
-                is_hibernating: is_new && !is_active,
+                is_hibernating: !is_active,
             }
         };
         let woken = |since: WakeCursor| WokenRegions {
@@ -73,11 +71,11 @@ impl Cluster {
         };
         ProgressResponse {
             replicas: regions.into_iter().map(report).collect(),
-            cursor: is_new.then_some(WakeCursor {
+            cursor: Some(WakeCursor {
                 incarnation: store,
                 sequence: log.len() as u64,
             }),
-            woken: self.tracker.cursor(store).filter(|_| is_new).map(woken),
+            woken: self.tracker.cursor(store).map(woken),
             resolved: Vec::new(),
         }
     }
@@ -86,7 +84,7 @@ impl Cluster {
     fn pass(&mut self, now: u64) -> (usize, u64) {
         let own = self.respond(1, Vec::new());
         let woken = own.woken.as_ref().map(|woken| &woken.regions[..]);
-        self.tracker.on_local_wakes(1, own.cursor.expect("it is new"), woken);
+        self.tracker.on_local_wakes(1, own.cursor.expect("it is up"), woken);
         let get = |id| Ok::<_, Infallible>(self.regions.get(&id).cloned());
         let list = || {
             self.listed += self.regions.len();
@@ -148,15 +146,6 @@ fn regions_sleep_again_without_a_failed_follower_but_not_without_their_leader() 
     cluster.down = Some(2);
     assert_eq!([cluster.pass(5), cluster.pass(6)], [(0, 4), (3, 4)]);
     assert_eq!(cluster.asleep_ranges(), []);
-}
-
-#[test]
-fn regions_led_by_an_old_store_are_checked_in_every_pass() {
-    let mut cluster = Cluster::new(3);
-    cluster.old = Some(2);
-    assert_eq!([cluster.pass(2), cluster.pass(3), cluster.pass(4)], [(0, 1), (3, 3), (3, 4)]);
-    cluster.old = Some(3);
-    assert_eq!([cluster.pass(5), cluster.pass(6)], [(3, 5), (0, 6)]);
 }
 
 #[test]

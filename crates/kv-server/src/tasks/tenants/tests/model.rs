@@ -1,5 +1,7 @@
-//! Runs the stores' and PD's sides of the exchange under lost, late and retried messages, restarts, splits, merges and an upgrade.
+//! Runs the stores' and PD's sides of the exchange under lost, late and retried messages, restarts, splits and merges.
 //! After each burst of faults, the totals and allowances must equal those computed from the data, and the exchange must fall quiet.
+
+use std::collections::BTreeMap;
 
 use pd::cluster::usage::{Layout, UsageReports};
 use proto::ferrite_tenant::Grant;
@@ -24,7 +26,6 @@ struct Store {
 #[derive(Default)]
 struct World {
     now: MonoTime,
-    is_numbered: bool,
     pd: UsageReports,
     policy: Arc<Policy>,
     keyspaces: Vec<KeyspaceMeta>,
@@ -65,7 +66,7 @@ impl World {
         SyncRequest {
             store_id: at as u64,
             usage: load.iter().map(usage).collect(),
-            ..exchange.report(policy, self.is_numbered)
+            ..exchange.report(policy)
         }
     }
 
@@ -135,7 +136,7 @@ impl World {
                 // As in `PdLink::sync_tenants`.
                 while random.random_bool(0.25) {
                     self.late.push(report.clone());
-                    report.sequence += if self.is_numbered { 2 } else { 0 };
+                    report.sequence += 2;
                 }
                 self.stores[at].exchange.on_sent(&report);
                 match random.random_range(0..6) {
@@ -207,7 +208,6 @@ fn incremental_totals_equal_a_recomputation() {
         world.add_keyspace();
         for _ in 0..30 {
             (0..random.random_range(1..30)).for_each(|_| world.step(&mut random));
-            world.is_numbered = true;
             world.settle_and_check(seed);
         }
     }
