@@ -225,10 +225,10 @@ async fn a_retried_usage_report_skips_a_sequence_number() {
         ..SyncRequest::default()
     };
     let _stopped = pd.stop().await;
-    assert!(
-        link.sync_tenants(&mut report, MonoTime::now() + Duration::from_secs(1))
-            .await
-            .is_err()
-    );
+    link.set_ignores_deadlines(true);
+    // The first attempt has no time, so it has failed when the request is polled for the last time.
+    let mut request = link.sync_tenants(&mut report, MonoTime::now());
+    assert!(futures::poll!(&mut request).is_pending());
+    assert!(tokio::time::timeout(BACKOFF_MIN, request).await.is_err());
     assert!(report.sequence > 7 && report.sequence % 2 == 1, "{}", report.sequence);
 }

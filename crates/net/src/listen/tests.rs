@@ -90,8 +90,13 @@ async fn connections_without_a_protocol_take_no_slot() {
         connections.push(io);
     }
     let (mut answer, mut asked) = (String::new(), connections.pop().expect("three"));
-    let read = tokio::time::timeout(Duration::from_secs(5), asked.read_to_string(&mut answer)).await;
+    let read = tokio::time::timeout(LIMIT, asked.read_to_string(&mut answer)).await;
     assert!(read.is_ok() && answer.ends_with("here"), "{answer:?}");
+    // The request has not waited for the listener to give up on the others.
+    for idle in connections {
+        let read = std::io::Read::read(&mut idle.into_std().expect("it is open"), &mut [0]);
+        assert_eq!(read.map_err(|error| error.kind()), Err(std::io::ErrorKind::WouldBlock));
+    }
 }
 
 #[tokio::test]

@@ -1,6 +1,6 @@
 //! The caller of a request, and how it is passed on when the request is forwarded.
 
-use std::fmt::{self, Write as _};
+use std::fmt;
 use std::sync::Arc;
 
 use axum::http::{Extensions, HeaderMap, HeaderName, HeaderValue};

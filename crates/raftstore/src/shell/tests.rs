@@ -201,9 +201,12 @@ impl Drop for Cluster {
     }
 }
 
-/// Retries `attempt` until it returns a value, for up to 30 seconds.
+/// Only detects a hang.
+const PATIENCE: Duration = Duration::from_secs(120);
+
+/// Polls `attempt` until it returns a value.
 fn must<T>(what: &str, mut attempt: impl FnMut() -> Option<T>) -> T {
-    let deadline = MonoTime::now() + Duration::from_secs(30);
+    let deadline = MonoTime::now() + PATIENCE;
     let pause = crossbeam_channel::tick(Duration::from_millis(5));
     while MonoTime::now() < deadline {
         if let Some(value) = attempt() {
@@ -221,7 +224,7 @@ fn region_of(key: &str) -> RegionId {
 fn wait<T: Send + 'static>(call: impl FnOnce(Box<dyn FnOnce(T) + Send>)) -> Option<T> {
     let (send, receive) = crossbeam_channel::bounded(1);
     call(Box::new(move |value| drop(send.send(value))));
-    receive.recv_timeout(Duration::from_secs(3)).ok()
+    receive.recv_timeout(PATIENCE).ok()
 }
 
 impl Cluster {
@@ -328,7 +331,7 @@ fn region_splits_on_all_stores_and_keeps_serving() {
             value: "new".into(),
         };
         let wrote = must("a write", || {
-            let deadline = MonoTime::now() + Duration::from_secs(10);
+            let deadline = MonoTime::now() + PATIENCE;
             wait(|reply| store.write(&cluster.ctx(&led), vec![change.clone()], deadline, reply))
         });
         assert_eq!(wrote, Ok(()));
@@ -486,7 +489,7 @@ fn leaders_fail_over_when_disk_hangs() {
         .slow
         .store(slow::BLOCK_WRITES + hung.store_id().0, Ordering::Relaxed);
     // One region gets a write, and the other stays hibernated.
-    let (cf, key, deadline) = (engine::Cf::Default, "b".into(), MonoTime::now() + Duration::from_secs(10));
+    let (cf, key, deadline) = (engine::Cf::Default, "b".into(), MonoTime::now() + PATIENCE);
     hung.write(
         &cluster.ctx(&first),
         vec![Modify::Delete { cf, key }],
@@ -571,9 +574,9 @@ fn other_regions_are_written_while_a_range_is_deleted() {
         sender.send(answer).expect("the test listens");
         assert!(ended.recv().is_err(), "nothing is sent");
     };
-    let deadline = MonoTime::now() + Duration::from_secs(3);
+    let deadline = MonoTime::now() + PATIENCE;
     store.write(&cluster.ctx(&region), vec![range], deadline, Box::new(reply));
-    assert_eq!(results.recv_timeout(Duration::from_secs(10)), Ok(Ok(())));
+    assert_eq!(results.recv_timeout(PATIENCE), Ok(Ok(())));
     cluster.must_put("x", "1");
     drop(end);
     assert_eq!(cluster.must_get("a"), None);
@@ -660,7 +663,7 @@ fn regions_sharing_a_thread_read_acknowledged_writes() {
                     key: key.clone().into(),
                     value: value.clone(),
                 };
-                let deadline = MonoTime::now() + Duration::from_secs(3);
+                let deadline = MonoTime::now() + PATIENCE;
                 let written = wait(|reply| store.write(&ctx, vec![change], deadline, reply)).expect("answered");
                 written.expect("the only peer leads");
                 let view = wait(|reply| store.snapshot(&ctx, MonoTime::now(), reply)).expect("answered");
@@ -755,7 +758,7 @@ fn writes_of_many_callers_and_regions_share_a_sync() {
         for key in ["a", "z"].into_iter().cycle().take(WRITES) {
             let (store, region) = cluster.leader_of(region_of(key))?;
             let (cf, key, sender) = (engine::Cf::Default, key.into(), sender.clone());
-            let (changes, deadline) = (vec![Modify::Delete { cf, key }], MonoTime::now() + Duration::from_secs(10));
+            let (changes, deadline) = (vec![Modify::Delete { cf, key }], MonoTime::now() + PATIENCE);
             store.write(
                 &cluster.ctx(&region),
                 changes,

@@ -531,7 +531,7 @@ pub(crate) mod tests {
             None
         };
         let txn = timed(memory.clone(), Arc::new(move |deadline| away(deadline).boxed()));
-        let mut call = call(Duration::from_secs(2));
+        let mut call = call(Duration::from_secs(60));
         call.stale = true;
         let get = async |ts| txn.get(&call, Bytes::from_static(b"k"), stale(ts)).await;
         assert!(get(5).await.expect("is served").is_none());

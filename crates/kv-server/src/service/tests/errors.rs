@@ -532,6 +532,15 @@ fn region_errors_depend_on_the_kind_of_operation() {
     assert_eq!(busy.reason, "deadline is exceeded");
 }
 
+/// Fails if `call` waits for the default deadline. Its timer is set and polled before this one, so no stall changes their order.
+async fn before_default_deadline<T>(mut call: impl Future<Output = T> + Unpin) -> T {
+    if let std::task::Poll::Ready(output) = futures::poll!(&mut call) {
+        return output;
+    }
+    let ended = tokio::time::timeout(net::limits::DEADLINE_DEFAULT / 2, call).await;
+    ended.expect("the request's own timeout applies")
+}
+
 /// At the deadline, a pending write fails as undetermined, and a pending read reports the exceeded deadline.
 #[tokio::test]
 async fn deadlines() {
@@ -555,8 +564,10 @@ async fn deadlines() {
             get.metadata_mut().insert("grpc-timeout", header.parse().expect("ascii"));
             put.metadata_mut().insert("grpc-timeout", header.parse().expect("ascii"));
         }
-        let began = tokio::time::Instant::now();
-        let answer = service.raw_get(get).await.expect("ends well").into_inner();
+        let answer = before_default_deadline(service.raw_get(get))
+            .await
+            .expect("ends well")
+            .into_inner();
         assert_eq!(
             answer
                 .region_error
@@ -565,10 +576,10 @@ async fn deadlines() {
                 .reason,
             "deadline is exceeded"
         );
-        let status = service.raw_put(put).await.expect_err("the outcome is unknown");
+        let status = before_default_deadline(service.raw_put(put))
+            .await
+            .expect_err("the outcome is unknown");
         assert_eq!(status.code(), tonic::Code::Unavailable);
-        // If the timeout were ignored, the default would apply.
-        assert!(began.elapsed() < net::limits::DEADLINE_DEFAULT / 2, "{:?}", began.elapsed());
     }
 }
 

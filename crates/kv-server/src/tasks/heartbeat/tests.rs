@@ -1,4 +1,5 @@
 use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use base::{ClusterId, RegionId, Span, StoreId};
 use engine::MemEngine;
@@ -19,11 +20,15 @@ const STORE: StoreId = StoreId(1);
 const POLL_PAUSE: Duration = Duration::from_millis(10);
 
 /// Holds the Raft thread that reports a new leader, until the semaphore is closed.
-struct Trap(Semaphore);
+struct Trap {
+    exit: Semaphore,
+    is_entered: AtomicBool,
+}
 
 impl Reporter for Trap {
     fn report(&self, _: Report) {
-        let _closed = futures::executor::block_on(self.0.acquire());
+        self.is_entered.store(true, Ordering::SeqCst);
+        let _closed = futures::executor::block_on(self.exit.acquire());
     }
     fn split_wanted(&self, _: SplitWanted) {}
     fn forget(&self, _: RegionId) {}
@@ -91,7 +96,10 @@ async fn pd_gets_no_heartbeat_while_a_raft_thread_is_stuck() {
     let (dir, pd, trap) = (
         tempfile::tempdir().unwrap(),
         TestPd::start().await,
-        Arc::new(Trap(Semaphore::new(0))),
+        Arc::new(Trap {
+            exit: Semaphore::new(0),
+            is_entered: AtomicBool::new(false),
+        }),
     );
     test_pd::must_bootstrap(&mut pd.client().await).await;
     let has_heard = async || {
@@ -100,12 +108,11 @@ async fn pd_gets_no_heartbeat_while_a_raft_thread_is_stuck() {
     };
     let heartbeat = start_store(dir.path(), &pd, trap.clone());
     let raft = heartbeat.raft.clone();
-    assert!(holds_within(PATIENCE, async || raft.is_stuck()).await);
+    assert!(holds_within(PATIENCE, async || trap.is_entered.load(Ordering::SeqCst) && raft.is_stuck()).await);
 
     let task = tokio::spawn(heartbeat.run());
-    // On a busy machine, a late tick can make the store count as stuck for a moment, before the trap does.
-    let was_heard_while_stuck = holds_within(CHECK_INTERVAL / 2, &has_heard).await && raft.is_stuck();
-    trap.0.close();
+    let was_heard_while_stuck = holds_within(CHECK_INTERVAL / 2, &has_heard).await;
+    trap.exit.close();
     assert!(!was_heard_while_stuck);
     assert!(holds_within(PATIENCE, &has_heard).await);
     task.abort();
