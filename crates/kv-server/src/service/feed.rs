@@ -5,7 +5,6 @@ use std::task::Poll;
 
 use base::{StoreId, Ts, runtime};
 use engine::kv::{self, Range};
-use feed::Registration;
 use futures::{FutureExt, StreamExt, stream};
 use net::tenants::Caller;
 use net::{limits, listen};

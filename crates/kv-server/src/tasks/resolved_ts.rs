@@ -40,7 +40,6 @@ use proto::ferrite_read::{
 use proto::metapb::Region;
 use raftstore::shell::RaftStore;
 use storage::call::Call;
-use storage::txn::replica::Leaders;
 use storage::txn::{Timestamps, Txn};
 use tokio::sync::Mutex;
 use tokio::task::spawn_blocking;

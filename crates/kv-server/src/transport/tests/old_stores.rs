@@ -34,6 +34,7 @@ struct NewStore {
     listener: listen::Listener,
     /// The results of its lookups of the old store.
     lookups: Arc<Mutex<Vec<Result<String, String>>>>,
+    _log_dir: tempfile::TempDir,
 }
 
 impl NewStore {
@@ -48,11 +49,8 @@ impl NewStore {
             resolve(store).inspect(note).boxed()
         });
 
-        let log = EngineLog::open(
-            &dir.path().join("log"),
-            &LogConfig::default(),
-            Box::new(|error| panic!("{error}")),
-        );
+        let log_dir = tempfile::tempdir().unwrap();
+        let log = EngineLog::open(log_dir.path(), &LogConfig::default(), Box::new(|error| panic!("{error}")));
         let (engine, log) = (Arc::new(MemEngine::new()), Arc::new(log.unwrap()));
         raftstore::store::write_ident(&*engine, CLUSTER, NEW).unwrap();
         raftstore::store::write_regions(&*engine, &*log, NEW, &[region()]).unwrap();
@@ -92,6 +90,7 @@ impl NewStore {
             raft,
             network,
             lookups,
+            _log_dir: log_dir,
         }
     }
 }
