@@ -17,6 +17,8 @@ use raftstore::Transport;
 use raftstore::log::LogPosition;
 use raftstore::shell::poller::{Events, Poller};
 use raftstore::snapshot::{Generate, Generated, Snapshots};
+use rand::rngs::SmallRng;
+use rand::{RngCore, SeedableRng};
 use tokio::io::AsyncReadExt;
 
 use super::queue::Queue;
@@ -253,16 +255,19 @@ async fn messages_from_another_cluster_are_rejected() {
     assert_eq!(sink.indexes(), [0; 0], "a message of another cluster was delivered");
 }
 
+/// Does not compress, so a snapshot has its full size on the wire.
+fn value(number: usize) -> Vec<u8> {
+    let mut value = vec![0; 1000];
+    SmallRng::seed_from_u64(number as u64).fill_bytes(&mut value);
+    value
+}
+
 /// Makes a raft snapshot of `pairs` pairs in the network's directory.
 fn make_snapshot(network: &Network, pairs: usize) -> (RaftMessage, Generated) {
     let engine = Arc::new(MemEngine::new());
     let mut batch = Batch::new();
     for i in 0..pairs {
-        batch.put(
-            Cf::Default,
-            keys::data_key(format!("k{i:06}").as_bytes()),
-            vec![i as u8; 1000],
-        );
+        batch.put(Cf::Default, keys::data_key(format!("k{i:06}").as_bytes()), value(i));
     }
     engine.write(batch).expect("memory takes it");
     let region = Region {
@@ -324,7 +329,7 @@ async fn a_raft_snapshot_is_complete_before_its_message_is_delivered() {
     let target = MemEngine::new();
     sink.snapshots.load(key, &target).expect("it can be loaded");
     let last = target.get(Cf::Default, &keys::data_key(b"k001999")).expect("memory answers");
-    assert_eq!(last.as_deref(), Some(&[1999_usize as u8; 1000][..]));
+    assert_eq!(last.as_deref(), Some(&value(1999)[..]));
 }
 
 /// Otherwise, a store that cannot reach PD would serve stale reads that miss the versions that its leader has collected.

@@ -351,10 +351,11 @@ mod tests {
         let mut now = START;
         let mut step = |one: &mut StoreLiveness, two: Option<&mut StoreLiveness>| {
             now = now + config.tick.0;
-            if let Some(two) = two {
-                tick(two, one, now);
-            }
-            one.on_tick(now, self::two).unreachable
+            let Some(two) = two else {
+                return one.on_tick(now, self::two).unreachable;
+            };
+            tick(two, one, now);
+            tick(one, two, now)
         };
         for _ in 0..50 {
             assert_eq!(step(&mut one, Some(&mut two)), []);

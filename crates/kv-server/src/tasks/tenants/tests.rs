@@ -46,6 +46,7 @@ fn only_changed_keyspaces_are_measured() {
     };
     let response = SyncResponse {
         measure: (0..1000).collect(),
+        is_incremental: true,
         ..Default::default()
     };
     exchange.on_response(&policy, response);

@@ -1,5 +1,7 @@
 //! A leader whose own syncs do not complete.
 
+use rand::{RngCore, SeedableRng};
+
 use super::*;
 use crate::peer::ahead::{BYTES_MAX, ENTRIES_MAX};
 
@@ -101,11 +103,13 @@ fn writes_wait_under_memory_pressure() {
 fn unsynced_entries_are_limited_in_number_and_size() {
     const LARGE: usize = 3 << 20;
     for (bytes, count) in [(1, ENTRIES_MAX as usize), (LARGE, BYTES_MAX / LARGE)] {
-        let peer = &mut leader();
+        // The limit counts an entry as it is written, so the value must not compress.
+        let (peer, mut value) = (&mut leader(), vec![0; bytes]);
+        SmallRng::seed_from_u64(1).fill_bytes(&mut value);
         let change = Modify::Put {
             cf: engine::Cf::Default,
             key: "k".into(),
-            value: vec![0; bytes].into(),
+            value: value.into(),
         };
         let put = || [write_of(vec![change.clone()])];
         for _ in 0..count {

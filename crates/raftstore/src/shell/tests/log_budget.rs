@@ -1,5 +1,9 @@
 //! The Raft log on real files while a store is absent.
 
+use rand::SeedableRng;
+use rand::distr::{Alphanumeric, SampleString};
+use rand::rngs::SmallRng;
+
 use super::*;
 
 #[test]
@@ -14,7 +18,9 @@ fn an_absent_store_keeps_its_entries_only_within_the_budget() {
     let leader = must("a leader", || cluster.leader_of(RegionId(1))).0;
     let absent = leader.store_id().0 % 3 + 1;
     must("the first put", || cluster.holds(absent, "a").then_some(()));
-    let (matched, value) = (leader.applied(RegionId(1)), "v".repeat(256 << 10));
+    // The budget counts disk space, so the value must not compress.
+    let value = Alphanumeric.sample_string(&mut SmallRng::seed_from_u64(1), 256 << 10);
+    let matched = leader.applied(RegionId(1));
     let truncated = || leader.raft_log().peek(RegionId(1)).unwrap().0.truncated_index;
 
     *cluster.net.cut.write() = Some(absent);
