@@ -220,7 +220,7 @@ paths:
       operationId: token
       summary: Get a commit token for a write that you are about to send
       description: |
-        `key` is any key that the write changes. An unused token needs no cleanup. This requires cluster level 6.
+        `key` is any key that the write changes. An unused token needs no cleanup.
 
         To save this round trip, send the header `Ferrite-Next-Token: true` with the request before the write. A successful
         response usually has a token in the same header. Replace its `*` with the key in hexadecimal.

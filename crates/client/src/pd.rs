@@ -20,13 +20,12 @@ use tonic::transport::Endpoint;
 use self::connection::Shared;
 pub use self::read_ahead::ReadAhead;
 use self::tso::Tso;
-use crate::Error;
 use crate::call::Call;
 use crate::error::PdError;
 use crate::metrics::{Counters, Metrics, RequestOutcome};
 use crate::request::Command;
 use crate::retry::Cause;
-use crate::simulator;
+use crate::{Error, ErrorCode, simulator};
 
 /// A client of the placement driver (PD). Clones share the connection.
 ///
@@ -43,7 +42,7 @@ impl Pd {
     ///
     /// # Errors
     /// If an address is malformed, no endpoint responds within `deadline`, or the responding endpoints belong to different
-    /// clusters.
+    /// clusters. A Ferrite cluster that is too old for this client gives [`Error::Refused`] with [`ErrorCode::LevelTooLow`].
     pub async fn connect(endpoints: &[impl AsRef<str>], deadline: Duration) -> Result<Pd, Error> {
         Pd::connect_with(Dialer::plain(), endpoints, deadline).await
     }
@@ -55,11 +54,34 @@ impl Pd {
     }
 
     pub(crate) async fn connect_with(dialer: Dialer, endpoints: &[impl AsRef<str>], deadline: Duration) -> Result<Pd, Error> {
+        let started = runtime::now();
         let shared = Arc::new(Shared::connect(dialer, endpoints, deadline).await?);
-        Ok(Pd {
+        let pd = Pd {
             tso: Tso::new(shared.clone()),
             shared,
-        })
+        };
+        if !pd.is_tikv() {
+            Box::pin(pd.check_floor(deadline.saturating_sub(runtime::now().since(started)))).await?;
+        }
+        Ok(pd)
+    }
+
+    /// Rejects a Ferrite cluster that would ignore some fields of this client's requests. The level never falls, so one check
+    /// covers all later requests.
+    async fn check_floor(&self, timeout: Duration) -> Result<(), Error> {
+        let level = self
+            .cluster_level_within(&mut Call::begin(timeout, &self.shared.jitter))
+            .await?;
+        level
+            .check_floor(format_args!("the cluster at {}", self.leader_url()))
+            .map_err(|too_old| Error::refused(ErrorCode::LevelTooLow, too_old))
+    }
+
+    /// Returns true if the cluster is TiKV, which has none of Ferrite's extensions. Any other cluster has at least
+    /// [`ClusterLevel::OLDEST`].
+    #[doc(hidden)]
+    pub fn is_tikv(&self) -> bool {
+        self.shared.is_tikv
     }
 
     /// Returns the cluster ID.
@@ -126,13 +148,13 @@ impl Pd {
             .await
     }
 
-    /// Returns the cluster level, which determines the formats and messages that the stores support. That of TiKV is the lowest.
+    /// Returns the cluster level, which determines the formats and messages that the stores support. That of TiKV is zero.
     #[doc(hidden)]
     pub async fn cluster_level(&self) -> Result<ClusterLevel, Error> {
         self.cluster_level_within(&mut self.begin()).await
     }
 
-    pub(crate) async fn cluster_level_within(&self, call: &mut Call) -> Result<ClusterLevel, Error> {
+    async fn cluster_level_within(&self, call: &mut Call) -> Result<ClusterLevel, Error> {
         if simulator::current().is_some() {
             return Ok(ClusterLevel::NEWEST);
         }

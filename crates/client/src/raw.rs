@@ -253,7 +253,7 @@ impl RawClient {
         let make = |pairs: &[kvrpcpb::KvPair]| kvrpcpb::RawBatchPutRequest {
             pairs: pairs.to_vec(),
             ttls: ttls.clone(),
-            // Older stores read this one.
+            // Older TiKV stores read this one.
             ttl: ttls.first().copied().unwrap_or(0),
             ..Default::default()
         };
@@ -348,7 +348,7 @@ impl RawClient {
         scan::pairs(self.clone(), cursor)
     }
 
-    /// Like [`RawClient::scan`], with each pair's TTL. Check for cluster level 6 first: other stores report [`Ttl::Forever`].
+    /// Like [`RawClient::scan`], with each pair's TTL. TiKV reports [`Ttl::Forever`] for all of them.
     #[doc(hidden)]
     pub fn scan_with_ttls(&self, range: KeyRange) -> BoxStream<'static, Result<(Pair, Ttl), Error>> {
         let cursor = Cursor::new(self.router.form.wire_range(range), ScanOptions::default());

@@ -48,7 +48,7 @@ error_codes! {
     NotNumeric = "not_numeric",
     /// A batch's add would overflow its counter.
     Overflow = "overflow",
-    /// The request needs a higher cluster level. At the end of an upgrade, a store learns the new level after PD.
+    /// The cluster is too old for this client, or the request needs a higher cluster level.
     LevelTooLow = "level_too_low",
     /// The error has no code, or one that this release does not know.
     Other = "other",

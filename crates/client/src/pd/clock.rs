@@ -3,26 +3,24 @@
 use base::clock_map::Jump;
 use base::{ClockMap, WallTime};
 use proto::ferrite_clock::{self, GetJumpsRequest};
-use tonic::Code;
 
 use super::Pd;
 use crate::Error;
 
 impl Pd {
-    /// Returns the map between PD's clock and the timestamps that it has issued so far. TiKV's PD and releases up to 0.3.0 record
-    /// no jumps, so their map is the identity.
+    /// Returns the map between PD's clock and the timestamps that it has issued so far. TiKV's PD records no jumps, so its
+    /// map is the identity.
     #[doc(hidden)]
     pub async fn clock_map(&self) -> Result<ClockMap, Error> {
+        if self.is_tikv() {
+            return Ok(ClockMap::default());
+        }
         let mut call = self.begin();
         let response = self.shared.ask(&mut call, |link, header| {
             let mut client = link.clock.clone();
             async move { client.get_jumps(GetJumpsRequest { header: Some(header) }).await }
         });
-        match response.await {
-            Ok(response) => Ok(ClockMap::new(response.jumps.iter().map(decode))),
-            Err(Error::Rpc { status, .. }) if status.code() == Code::Unimplemented => Ok(ClockMap::default()),
-            Err(error) => Err(error),
-        }
+        Ok(ClockMap::new(response.await?.jumps.iter().map(decode)))
     }
 }
 

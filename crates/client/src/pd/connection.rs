@@ -46,6 +46,7 @@ pub(crate) struct Shared {
     direct: Dialer,
     pub(super) deadline: Duration,
     pub(super) cluster_id: u64,
+    pub(super) is_tikv: bool,
     /// `None` in the simulator.
     link: RwLock<Option<Arc<Link>>>,
     /// The time of the last leader check. The lock is held during discovery, so that only one caller performs it.
@@ -139,6 +140,8 @@ impl Shared {
             direct: dialer,
             deadline,
             cluster_id,
+            // The PD of every Ferrite release offers timestamps in frames, and TiKV's does not.
+            is_tikv: !link.has_tso_frames,
             link: RwLock::new(Some(Arc::new(link))),
             looking: Default::default(),
             is_checking_path: AtomicBool::new(false),
@@ -154,6 +157,7 @@ impl Shared {
             direct: dialer,
             deadline,
             cluster_id: 0,
+            is_tikv: false,
             link: RwLock::new(None),
             looking: Default::default(),
             is_checking_path: AtomicBool::new(false),

@@ -31,8 +31,8 @@ impl Pd {
     }
 
     pub(crate) async fn update_gc_safe_point_within(&self, call: &mut Call, mut target: Ts) -> Result<Ts, Error> {
-        // Ferrite's PD enforces service safe points itself. With any other PD, the client must do so.
-        if !self.is_ferrite() {
+        // Ferrite's PD enforces service safe points itself. With TiKV's, the client must do so.
+        if self.is_tikv() {
             target = target.min(self.update_global_service(call, "gc_worker", target, i64::MAX).await?);
         }
         let response = self.shared.ask(call, |link, header| {
@@ -81,7 +81,7 @@ impl Pd {
             return Ok(simulator.safe_point());
         }
         match form {
-            KeyForm::V2 { .. } if self.is_ferrite() => self.keyspace_safe_point(form.keyspace_id()).await,
+            KeyForm::V2 { .. } if !self.is_tikv() => self.keyspace_safe_point(form.keyspace_id()).await,
             _ => self.gc_safe_point().await,
         }
     }
@@ -126,11 +126,6 @@ impl Pd {
         });
         let states = response.await?.gc_states;
         Ok(Ts(states.iter().map(|state| state.gc_safe_point).max().unwrap_or(0)))
-    }
-
-    /// Only Ferrite's PD offers timestamps in frames.
-    pub(crate) fn is_ferrite(&self) -> bool {
-        self.shared.link().has_tso_frames
     }
 
     /// Sets a service safe point outside keyspaces for `ttl` seconds, and returns the lowest one.

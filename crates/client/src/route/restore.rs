@@ -16,6 +16,9 @@ use crate::{Error, net};
 impl Router {
     /// Returns true if a restore of a transactional wire key has begun and not ended. It opens a connection for each attempt.
     pub async fn is_restoring(&self, call: &mut Call, key: &Bytes) -> Result<bool, Error> {
+        if self.pd.is_tikv() {
+            return Ok(false);
+        }
         let boundary = self.form.boundary(key);
         loop {
             let Some((region, store)) = self.locate(call, &KeyRange::key(key.clone())).await? else {
@@ -32,7 +35,7 @@ impl Router {
             let response = runtime::timeout(call.left(), client.list_breaks(request)).await;
             let listed = match response.map_err(|_| call.deadline_error(None))? {
                 Ok(response) => response.into_inner(),
-                Err(status) if matches!(status.code(), Code::Unimplemented | Code::PermissionDenied) => return Ok(false),
+                Err(status) if status.code() == Code::PermissionDenied => return Ok(false),
                 Err(status) => {
                     self.on_feed_broken(region.store(), &store, std::iter::once(region));
                     call.pause(Cause::Unreachable, 0, store.error(status)).await?;

@@ -12,8 +12,8 @@ mod in_store;
 mod in_transaction;
 mod reserved;
 
+use base::Ts;
 use base::apply::CounterError;
-use base::{ClusterLevel, Ts};
 
 use self::after_reads::EarlierReads;
 use self::batch::Batch;
@@ -80,10 +80,12 @@ impl TxnClient {
             core.check_token(token)?;
             batch.position_of(token)?;
         }
-        let Some(requirement) = batch.mutations.iter().map(|mutation| mutation.ttl.requirement()).max() else {
+        if batch.mutations.is_empty() {
             return Box::pin(self.check_only(&mut call, &batch)).await;
-        };
-        core.require(&mut call, requirement).await?;
+        }
+        for mutation in &batch.mutations {
+            core.check_ttl_support(mutation.ttl)?;
+        }
         let earlier = match reads.filter(|(_, ranges)| !ranges.is_empty()) {
             Some((ts, ranges)) => Some(Box::pin(self.repeat_reads(&mut call, &batch, ts, ranges)).await?),
             None => None,
@@ -115,15 +117,13 @@ impl TxnClient {
             },
         };
         let has_counter = earlier.is_none() && batch.fits_one_request() && !batch.counter_keys().is_empty();
-        let is_upgraded = (has_counter || !batch.only_checked().is_empty())
-            && core.level(call, ClusterLevel::V0_5).await? >= ClusterLevel::V0_5;
         if has_counter
-            && is_upgraded
+            && !core.router.pd.is_tikv()
             && let Some(applied) = Box::pin(client.apply_with_hot_counter(call, batch, &mut starts)).await?
         {
             return Ok(applied);
         }
-        Box::pin(client.apply_in_transaction(batch, call.left(), is_upgraded, earlier, starts)).await
+        Box::pin(client.apply_in_transaction(batch, call.left(), earlier, starts)).await
     }
 }
 

@@ -212,7 +212,7 @@ impl TxnClient {
     /// automatic GC for the age of `safe_point` plus `pd.gc-ttl-time`.
     pub async fn gc(&self, safe_point: Ts) -> Result<Ts, Error> {
         let (pd, form) = (&self.core.router.pd, &self.core.router.form);
-        if matches!(form, KeyForm::V2 { .. }) && pd.is_ferrite() {
+        if matches!(form, KeyForm::V2 { .. }) && !pd.is_tikv() {
             self.resolve_locks(.., safe_point).await?;
             return pd
                 .update_keyspace_safe_point(&mut self.call(), form.keyspace_id(), safe_point)

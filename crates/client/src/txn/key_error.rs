@@ -52,7 +52,7 @@ impl KeyFailure {
         if error.primary_mismatch.is_some() {
             return KeyFailure::PrimaryMismatch;
         }
-        // Older stores report a missing lock only as a `retryable` message.
+        // Older TiKV stores report a missing lock only as a `retryable` message.
         if error.txn_lock_not_found.is_some() || !error.retryable.is_empty() {
             return KeyFailure::LockNotFound;
         }

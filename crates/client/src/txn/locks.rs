@@ -117,10 +117,7 @@ impl Attempt<'_> {
             LockWait::For(time) => time.min(call.left()),
         };
         let now = runtime::now();
-        // On stores of release 0.2.0, a fair lock that meets a newer commit skips the check for existence.
-        self.is_fair = keys.len() <= FAIR_KEYS_MAX
-            && !self.options.must_not_exist
-            && keys.iter().any(|key| self.core.contention.contains(key, now));
+        self.is_fair = keys.len() <= FAIR_KEYS_MAX && keys.iter().any(|key| self.core.contention.contains(key, now));
         if !self.is_fair {
             self.is_first &= keys.len() == 1;
             return self

@@ -26,7 +26,6 @@ mod gc;
 mod heartbeat;
 mod key_error;
 mod lease;
-mod level;
 mod locks;
 mod losses;
 mod merge;
@@ -49,6 +48,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use base::Ts;
+use base::expiry::Ttl;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::{StreamExt, TryStreamExt};
@@ -98,7 +98,6 @@ pub(crate) struct Core {
     /// The keys that batches have checked, and recently were not allowed to lock.
     unlockable: contention::Contention,
     turns: parking_lot::Mutex<turns::Turns>,
-    known_level: base::SharedLevel,
 }
 
 impl TxnClient {
@@ -124,7 +123,6 @@ impl TxnClient {
                 contention: Default::default(),
                 unlockable: Default::default(),
                 turns: Default::default(),
-                known_level: Default::default(),
             }),
         })
     }
@@ -177,8 +175,8 @@ impl TxnClient {
         self.core.router.pd.timestamp_within(&mut self.call()).await
     }
 
-    /// Returns true if a restore of `key` has begun and not ended. Returns false if the cluster does not record restores, or if
-    /// the caller is a tenant, which may not list them.
+    /// Returns true if a restore of `key` has begun and not ended. Returns false on TiKV, and for a tenant, which may not
+    /// list restores.
     #[doc(hidden)]
     pub async fn is_restoring(&self, key: Bytes) -> Result<bool, Error> {
         let router = &self.core.router;
@@ -270,6 +268,24 @@ impl TxnClient {
 
     fn call(&self) -> Call {
         Call::begin(self.deadline, &self.core.router.jitter)
+    }
+}
+
+impl Core {
+    /// Keeps `feature` from TiKV, which ignores unknown fields. For example, it would store a value with a TTL permanently.
+    fn require_ferrite(&self, feature: &str) -> Result<(), Error> {
+        if self.router.pd.is_tikv() {
+            let message = format!("only Ferrite supports {feature}");
+            return Err(Error::Refused { message });
+        }
+        Ok(())
+    }
+
+    fn check_ttl_support(&self, ttl: Ttl) -> Result<(), Error> {
+        match ttl {
+            Ttl::Never => Ok(()),
+            _ => self.require_ferrite("a TTL on a transactional key"),
+        }
     }
 }
 

@@ -1,7 +1,7 @@
 //! Decides whether a store can validate a transaction's reads and commit it in one step (RFC 44).
 //!
-//! The prewrite then carries the reads. It is only an offer: after a split, or on a store of an earlier release, it writes the locks
-//! of 2PC, and the client validates as usual.
+//! The prewrite then carries the reads. It is only an offer: after a split, for example, the store writes the locks of 2PC, and
+//! the client validates as usual.
 
 use base::apply::Condition;
 use proto::kvrpcpb::{self, ReadSet};

@@ -27,7 +27,7 @@ pub enum Isolation {
     /// The transaction behaves as if it ran at its commit timestamp. Its commit repeats its reads, including scans and absent
     /// keys, with a deadline for each page. It fails with [`crate::Error::WriteConflict`] if a result has changed.
     ///
-    /// A transaction that only reads needs no such check. Any other requires Ferrite at cluster level 5.
+    /// A transaction that only reads needs no such check. Any other fails on TiKV.
     Serializable,
 }
 

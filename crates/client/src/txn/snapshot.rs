@@ -187,7 +187,6 @@ impl Snapshot {
         Snapshot { history_ts, ..self }
     }
 
-    /// It requires cluster level 6.
     pub(super) fn rejecting_changes_since(&self, changed_since: Ts) -> Snapshot {
         Snapshot {
             changed_since,

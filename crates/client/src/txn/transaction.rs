@@ -233,7 +233,7 @@ impl Transaction {
 
     /// Makes the commit depend on `check`, which must hold at the commit timestamp, apart from the transaction's own writes. A
     /// guard takes no lock, so it needs only a read grant and does not conflict with a write that leaves the check true. A
-    /// rollback to a savepoint keeps it. It requires cluster level 5.
+    /// rollback to a savepoint keeps it. TiKV has no guards.
     ///
     /// If it does not hold, the commit fails with [`Error::Refused`] and [`AbortKind::GuardFailed`](crate::AbortKind::GuardFailed).
     pub fn guard(&mut self, check: Check) {

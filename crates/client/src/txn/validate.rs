@@ -23,7 +23,7 @@ use std::sync::Arc;
 
 use base::apply::Condition;
 use base::lease::is_renewal;
-use base::{ClusterLevel, Ts, runtime};
+use base::{Ts, runtime};
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, stream};
 use proto::kvrpcpb::KvPair;
@@ -115,7 +115,7 @@ impl Core {
         let mut previous_ts = None;
         if parts.is_empty() {
             parts = self.split_ranges(fork(), validation).await?;
-        } else if self.level(&mut fork(), ClusterLevel::V0_6).await? >= ClusterLevel::V0_6 {
+        } else {
             previous_ts = Some(ts);
         }
         let snapshot = Snapshot::new(self.clone(), commit_ts, call.left()).validating(start_ts);

@@ -62,7 +62,7 @@ pub struct Change {
 pub struct ChangeDetails {
     /// When the value expires, in milliseconds since the Unix epoch.
     pub expires_at_ms: Option<u64>,
-    /// True for the delete with which a store removes an expired value. It requires cluster level 5.
+    /// True for the delete with which a store removes an expired value.
     pub is_expiry: bool,
     /// When the value was committed, for [`Check::commit_ts`](crate::Check::commit_ts). It differs from [`Change::commit_ts`] only
     /// in the initial values of Ferrite's transactional keys.

@@ -313,7 +313,6 @@ impl Hub {
         // A store at its limit of streams may accept one later.
         let status = match status.code() {
             Code::ResourceExhausted => Status::unavailable(status.message()),
-            Code::Unimplemented => Status::unimplemented("the store does not serve change feeds: upgrade it"),
             _ => status,
         };
         self.step(|state| {

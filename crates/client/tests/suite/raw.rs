@@ -332,8 +332,11 @@ async fn a_scan_of_large_values_misses_none() {
 /// TiKV would store an empty value and report success.
 #[tokio::test]
 async fn compare_and_delete_is_not_sent_to_tikv() {
-    let (fake, client) = start(ClientOptions::default()).await;
-    fake.is_tikv.store(true, Ordering::SeqCst);
+    let fake = Fake::start(false).await;
+    fake.become_tikv();
+    let client = RawClient::connect(&[fake.endpoint()], ClientOptions::default())
+        .await
+        .expect("connect");
     let none: Option<Bytes> = None;
     client
         .compare_and_swap("k", none.clone(), Some("v".into()))
@@ -515,7 +518,9 @@ async fn stale_command_from_tikv_is_undetermined() {
         };
         for (is_tikv, writes) in [(true, 2), (false, 4)] {
             let fake = Fake::start(careful.api != Api::V1).await;
-            fake.is_tikv.store(is_tikv, Ordering::SeqCst);
+            if is_tikv {
+                fake.become_tikv();
+            }
             let client = RawClient::connect(&[fake.endpoint()], careful.clone())
                 .await
                 .expect("connect");

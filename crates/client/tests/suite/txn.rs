@@ -42,8 +42,19 @@ fn setups() -> [ClientOptions; 3] {
 }
 
 async fn start(options: ClientOptions) -> (Arc<Fake>, TxnClient) {
+    start_as(false, options).await
+}
+
+async fn start_tikv(options: ClientOptions) -> (Arc<Fake>, TxnClient) {
+    start_as(true, options).await
+}
+
+async fn start_as(is_tikv: bool, options: ClientOptions) -> (Arc<Fake>, TxnClient) {
     // Transactional region boundaries are encoded in both API versions.
     let fake = Fake::start(true).await;
+    if is_tikv {
+        fake.become_tikv();
+    }
     for (key, store) in [("g", 2), ("p", 3)] {
         fake.split(&wire(&options, key), store);
     }
@@ -167,9 +178,8 @@ async fn all_commit_protocols() {
 
 #[tokio::test]
 async fn the_primary_is_committed_first_and_alone_decides() {
-    let (fake, client) = start_v1().await;
     // On TiKV, secondaries also use commit requests.
-    fake.is_tikv.store(true, Ordering::SeqCst);
+    let (fake, client) = start_tikv(ClientOptions::default()).await;
     must_write(
         &client,
         TxnOptions::two_phase(),

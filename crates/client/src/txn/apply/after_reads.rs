@@ -14,7 +14,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use base::{ClusterLevel, Ts, lease};
+use base::{Ts, lease};
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, stream};
 use proto::kvrpcpb::KvPair;
@@ -55,9 +55,7 @@ impl TxnClient {
         read_ts: Ts,
         ranges: Vec<KeyRange>,
     ) -> Result<EarlierReads, Error> {
-        self.core
-            .require(call, (ClusterLevel::V0_5, "a serializable transaction"))
-            .await?;
+        self.core.require_ferrite("a serializable transaction")?;
         let (keys, mut ranges): (Vec<_>, Vec<_>) = ranges.into_iter().partition(is_one_key);
         let keys = Vec::from_iter(BTreeSet::from_iter(keys.into_iter().map(|range| range.start)));
         let found = self.read_keys(call, read_ts, &keys).await?;

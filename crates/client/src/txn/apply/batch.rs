@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use base::Ts;
 use base::apply::{Condition, CounterOp, encode_counter};
 use base::expiry::{Expiry, Ttl};
-use base::{ClusterLevel, Ts};
 use bytes::Bytes;
 
 use super::counter_error;
@@ -132,7 +132,7 @@ impl Mutation {
         self
     }
 
-    /// Like [`Mutation::with_ttl`], in milliseconds and without rounding. It requires cluster level 5.
+    /// Like [`Mutation::with_ttl`], in milliseconds and without rounding.
     #[must_use]
     pub fn with_ttl_ms(mut self, ttl_ms: u64) -> Mutation {
         self.ttl = Ttl::Exactly(ttl_ms);
@@ -146,7 +146,7 @@ impl Mutation {
         self
     }
 
-    /// Like [`Mutation::until`], in milliseconds. A time between two whole seconds requires cluster level 5.
+    /// Like [`Mutation::until`], in milliseconds.
     #[must_use]
     pub fn until_ms(mut self, expires_at_ms: u64) -> Mutation {
         self.ttl = Ttl::Until(Expiry::from_ms(expires_at_ms));
@@ -240,16 +240,6 @@ impl Batch {
     pub fn only_checked(&self) -> Vec<&Check> {
         let mutated = BTreeSet::from_iter(self.mutated_keys());
         self.checks.iter().filter(|check| !mutated.contains(&check.key)).collect()
-    }
-
-    /// Returns the cluster level from which a store can evaluate the batch.
-    pub fn level_in_store(&self) -> ClusterLevel {
-        let is_bound = |check: &Check| matches!(check.condition, Condition::AtLeast(_) | Condition::AtMost(_));
-        if self.checks.iter().any(is_bound) || self.mutations.iter().any(|mutation| mutation.keeps_ttl) {
-            ClusterLevel::V0_5
-        } else {
-            ClusterLevel::V0_4
-        }
     }
 
     pub fn fits_one_request(&self) -> bool {

@@ -117,7 +117,7 @@ impl TxnClient {
                     call.pause(Cause::Locked, 0, locked(&lock, form)).await?;
                 }
                 // Without far keys, `in_store` has already waited for the counter.
-                Ok(Sent::Locked(_) | Sent::LevelTooLow) => break,
+                Ok(Sent::Locked(_)) => break,
                 Ok(Sent::RolledBack(start_ts)) => {
                     setbacks.insert(start_ts);
                     call.again(Error::RolledBack { start_ts }).await?;
@@ -222,7 +222,7 @@ async fn commit(core: Arc<Core>, far: Plan, begun: MonoTime, near: Batch, mut ca
                 .await;
         }
         Ok(Sent::Response(_) | Sent::RolledBack(_)) => core.roll_back_later(far.start_ts, keys, call.left()).await,
-        Ok(Sent::Locked(_) | Sent::Split | Sent::LevelTooLow) | Err(_) => {
+        Ok(Sent::Locked(_) | Sent::Split) | Err(_) => {
             core.roll_back_later(far.start_ts, keys, call.left()).await;
             core.background
                 .run(Box::pin(record_rollback(core.clone(), far)), call.left())

@@ -27,7 +27,7 @@ use crate::txn::key_error::{KeyFailure, locked};
 use crate::txn::outcome::unsettled;
 use crate::txn::resolve::Purpose;
 use crate::txn::{Core, Entry, Outcome, Snapshot};
-use crate::{AbortKind, CommitToken, Error, Hint};
+use crate::{CommitToken, Error, Hint};
 
 /// After this many backoffs for a lock, a batch queues for it in a transaction. They add up to a quarter of a second. With much
 /// less, the transactions of waiting batches would keep a hot key locked, and no batch would return to the fast way.
@@ -45,8 +45,6 @@ pub(super) enum Sent {
     Locked(LockInfo),
     /// Its keys are in several regions.
     Split,
-    /// PD has finished the upgrade, but the store has not learned that yet.
-    LevelTooLow,
 }
 
 /// How long a batch keeps its start timestamp.
@@ -66,8 +64,7 @@ impl Core {
         batch: &Batch,
         token: Option<&CommitToken>,
     ) -> Result<Option<Applied>, Error> {
-        let level = batch.level_in_store();
-        if !batch.fits_one_request() || self.level(call, level).await? < level {
+        if !batch.fits_one_request() || self.router.pd.is_tikv() {
             return Ok(None);
         }
         if let Some(token) = token {
@@ -79,7 +76,7 @@ impl Core {
             match self.decide_batch(call, batch, &request, &bounds, PATIENCE).await {
                 Ok(Sent::Response(response)) => return self.applied(batch, response).map(Some),
                 Ok(Sent::RolledBack(start_ts)) => call.again(Error::RolledBack { start_ts }).await?,
-                Ok(Sent::Locked(_) | Sent::Split | Sent::LevelTooLow) => break,
+                Ok(Sent::Locked(_) | Sent::Split) => break,
                 Err(error) if error.hint() == Hint::RetryTransaction => call.pause(Cause::Stale, 0, error).await?,
                 Err(error) => return Err(error),
             }
@@ -100,9 +97,7 @@ impl Core {
         request.start_ts = token.start_ts.0;
         match self.decide_batch(call, &reordered, &request, &bounds, PATIENCE).await {
             Ok(Sent::Response(response)) => self.applied(batch, in_order_of(batch, at, response)).map(Some),
-            Ok(Sent::RolledBack(_) | Sent::Locked(_) | Sent::Split | Sent::LevelTooLow) | Err(Error::RolledBack { .. }) => {
-                Ok(None)
-            }
+            Ok(Sent::RolledBack(_) | Sent::Locked(_) | Sent::Split) | Err(Error::RolledBack { .. }) => Ok(None),
             Err(error) => Err(error),
         }
     }
@@ -171,9 +166,6 @@ impl Core {
                 None if response.rolled_back => return Ok(Sent::RolledBack(Ts(request.start_ts))),
                 None => return Ok(Sent::Response(response)),
                 Some(KeyFailure::Locked(lock)) => *lock,
-                Some(KeyFailure::Refused(text)) if AbortKind::decode(&text) == AbortKind::LevelTooLow => {
-                    return Ok(Sent::LevelTooLow);
-                }
                 Some(failure) => return Err(failure.into_error(Ts(request.start_ts), form)),
             };
             let last = locked(&lock, form);

@@ -1,5 +1,5 @@
 //! Evaluates a batch in the client. A transaction locks the mutated keys before it reads them, so they cannot change until the
-//! commit. The checks of other keys become guards. Below cluster level 5, those keys are locked too.
+//! commit. The checks of other keys become guards. TiKV has no guards, so there those keys are locked too.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -32,7 +32,6 @@ impl TxnClient {
         &self,
         batch: &Batch,
         deadline: Duration,
-        uses_guards: bool,
         mut earlier: Option<EarlierReads>,
         mut starts: Starts,
     ) -> Result<Applied, Error> {
@@ -45,7 +44,7 @@ impl TxnClient {
         loop {
             let mut txn = run.begin().await?;
             starts.assign(&mut txn)?;
-            let mut verdict = self.lock_and_write(&mut txn, batch, uses_guards).await;
+            let mut verdict = self.lock_and_write(&mut txn, batch).await;
             if let (Ok(Verdict::Passed { .. }), Some(earlier)) = (&verdict, &mut earlier) {
                 match Box::pin(earlier.bind(self, &mut txn)).await {
                     Ok(()) => {}
@@ -80,12 +79,12 @@ impl TxnClient {
     }
 
     /// Buffers the writes if the batch passes.
-    async fn lock_and_write(&self, txn: &mut Transaction, batch: &Batch, uses_guards: bool) -> Result<Verdict, Error> {
-        let locked = if uses_guards {
+    async fn lock_and_write(&self, txn: &mut Transaction, batch: &Batch) -> Result<Verdict, Error> {
+        let locked = if self.pd().is_tikv() {
+            batch.keys()
+        } else {
             batch.only_checked().into_iter().for_each(|check| txn.guard(check.clone()));
             batch.mutated_keys()
-        } else {
-            batch.keys()
         };
         txn.lock_in_advance(self.wire_keys(locked), None).await?;
         let verdict = batch.evaluate(&txn.stored_entries(self.wire_keys(batch.read_keys())).await?)?;

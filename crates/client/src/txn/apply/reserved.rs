@@ -18,7 +18,7 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use base::{ClusterLevel, Ts, runtime};
+use base::{Ts, runtime};
 use bytes::Bytes;
 use proto::kvrpcpb::{Action, CheckTxnStatusRequest};
 
@@ -82,7 +82,7 @@ impl TxnClient {
     #[doc(hidden)]
     pub async fn reserve_token(&self, key: Bytes) -> Result<CommitToken, Error> {
         let (core, mut call) = (&self.core, self.call());
-        core.require(&mut call, (ClusterLevel::V0_6, "a commit token")).await?;
+        core.require_ferrite("a commit token")?;
         let first = core.router.pd.timestamps_within(&mut call, TIMESTAMPS).await?;
         Ok(CommitToken {
             reserved_for: Some(key.clone()),

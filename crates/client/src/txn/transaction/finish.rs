@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use base::{ClusterLevel, MonoTime, Ts, runtime};
+use base::{MonoTime, Ts, runtime};
 use bytes::Bytes;
 
 use super::Transaction;
@@ -109,7 +109,7 @@ impl Transaction {
     async fn validation(&mut self, call: &mut Call, plan: Option<&Plan>) -> Result<Validation, Error> {
         let (guards, begun) = (std::mem::take(&mut self.guards), self.start.take(call).await?);
         if !guards.is_empty() {
-            self.core.require(call, (ClusterLevel::V0_5, "a guard")).await?;
+            self.core.require_ferrite("a guard")?;
         }
         let Some(plan) = plan.filter(|plan| plan.keys().next().is_some()) else {
             if !guards.is_empty() {
@@ -122,9 +122,7 @@ impl Transaction {
             }
             return Ok(Validation::default());
         };
-        self.core
-            .require(call, (ClusterLevel::V0_5, "a serializable transaction"))
-            .await?;
+        self.core.require_ferrite("a serializable transaction")?;
         if let Some(earlier) = self.earlier_reads.take() {
             return Ok(Validation { guards, ..*earlier });
         }

@@ -18,7 +18,7 @@ impl Transaction {
     /// of the clock. The key is absent in every snapshot from then on. A later put without a TTL makes it permanent.
     ///
     /// # Errors
-    /// [`Error::Refused`] if `ttl` is zero or out of range, or the cluster does not support a TTL on transactional keys.
+    /// [`Error::Refused`] if `ttl` is zero or out of range, or the cluster is TiKV.
     pub fn put_with_ttl(
         &mut self,
         key: impl Into<Bytes>,
@@ -28,7 +28,7 @@ impl Transaction {
         self.put_expiring(key.into(), value.into(), Some(ttl_of(ttl)))
     }
 
-    /// Like [`Transaction::put_with_ttl`], in milliseconds and without rounding. It requires cluster level 5.
+    /// Like [`Transaction::put_with_ttl`], in milliseconds and without rounding.
     pub fn put_with_ttl_ms(
         &mut self,
         key: impl Into<Bytes>,
@@ -48,7 +48,7 @@ impl Transaction {
         self.put_expiring(key.into(), value.into(), Some(Ttl::Until(Expiry::from_seconds(expires_at))))
     }
 
-    /// Like [`Transaction::put_until`], in milliseconds. A time between two whole seconds requires cluster level 5.
+    /// Like [`Transaction::put_until`], in milliseconds.
     pub fn put_until_ms(
         &mut self,
         key: impl Into<Bytes>,
@@ -100,7 +100,7 @@ impl Transaction {
     async fn prepare_expiring(&mut self, key: Bytes, ttl: Option<Ttl>) -> Result<Ttl, Error> {
         if let Some(ttl) = ttl {
             check_ttl(ttl)?;
-            self.core.require(&mut self.begin(), ttl.requirement()).await?;
+            self.core.check_ttl_support(ttl)?;
         }
         self.lock_to_write([key.clone()].into(), false).await?;
         if let Some(known) = ttl.or_else(|| self.buffer.get(&key).map(|_| self.buffer.ttl(&key))) {

@@ -8,10 +8,10 @@ mod txn_commands;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use base::codec;
+use base::{ClusterLevel, codec};
 use bytes::Bytes;
 use futures::StreamExt;
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
@@ -55,10 +55,10 @@ pub struct Fake {
     pub pd_follows: AtomicBool,
     /// The cluster ID that PD reports.
     pub cluster: AtomicU64,
-    /// The stores are registered as TiKV stores.
-    pub is_tikv: AtomicBool,
-    /// The cluster level that PD reports. TiKV's PD reports none, which is zero. The stores stay at level 3.
-    pub pd_level: AtomicU32,
+    /// The cluster level that PD reports as Ferrite's, or `None` if it is TiKV's. A client reads it when it connects.
+    pub pd_level: Mutex<Option<ClusterLevel>>,
+    /// The calls that have asked for that level.
+    pub level_reads: AtomicU64,
     /// The error with which PD rejects `BatchScanRegions`.
     pub batch_scan_error: Mutex<Option<tonic::Code>>,
     /// The calls of `BatchScanRegions`, and those of all region lookups.
@@ -135,8 +135,8 @@ impl Fake {
             pd_leads: AtomicUsize::new(0),
             pd_follows: AtomicBool::new(false),
             cluster: AtomicU64::new(CLUSTER),
-            is_tikv: AtomicBool::new(false),
-            pd_level: AtomicU32::new(0),
+            pd_level: Mutex::new(Some(ClusterLevel::OLDEST)),
+            level_reads: AtomicU64::new(0),
             batch_scan_error: Mutex::new(None),
             batch_scans: AtomicU64::new(0),
             lookups: AtomicU64::new(0),
@@ -163,6 +163,15 @@ impl Fake {
             tokio::spawn(server.serve_with_incoming(incoming));
         }
         fake
+    }
+
+    /// Makes PD and the stores identify themselves as TiKV's. Call it before a client connects.
+    pub fn become_tikv(&self) {
+        *self.pd_level.lock() = None;
+    }
+
+    fn is_tikv(&self) -> bool {
+        self.pd_level.lock().is_none()
     }
 
     /// Waits until a client opens a change feed.

@@ -84,6 +84,7 @@ impl Pd for FakePd {
             name: format!("pd-{member_id}"),
             member_id,
             client_urls: vec![url],
+            ferrite_tso_frames: !self.fake.is_tikv(),
             ..Default::default()
         };
         let members: Vec<_> = self.fake.pd_urls().into_iter().zip(1..).map(member).collect();
@@ -99,10 +100,11 @@ impl Pd for FakePd {
         &self,
         _: Request<pdpb::IsBootstrappedRequest>,
     ) -> Result<Response<pdpb::IsBootstrappedResponse>, Status> {
+        self.fake.level_reads.fetch_add(1, Ordering::SeqCst);
         Ok(Response::new(pdpb::IsBootstrappedResponse {
             header: self.fake.header(),
             bootstrapped: true,
-            ferrite_cluster_level: self.fake.pd_level.load(Ordering::SeqCst),
+            ferrite_cluster_level: self.fake.pd_level.lock().map_or(0, u32::from),
             ..Default::default()
         }))
     }
@@ -180,8 +182,7 @@ impl Pd for FakePd {
         self.check(&request, |request| request.header.as_ref())?;
         let id = request.into_inner().store_id;
         let address = self.fake.addresses[id as usize - 1].clone();
-        let is_tikv = self.fake.is_tikv.load(Ordering::SeqCst);
-        let label = (!is_tikv).then(|| metapb::StoreLabel {
+        let label = (!self.fake.is_tikv()).then(|| metapb::StoreLabel {
             key: proto::API_LABEL.into(),
             value: "v1".into(),
         });

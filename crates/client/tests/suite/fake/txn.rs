@@ -37,7 +37,7 @@ pub struct Mvcc {
     pub commits: Vec<(Vec<Bytes>, bool)>,
     /// Makes every async commit and 1PC fall back to 2PC.
     pub falls_back: bool,
-    /// Commits a prewrite with a read set in one step, without validating. Otherwise it ignores the reads, as release 0.5.0 does.
+    /// Commits a prewrite with a read set in one step, without validating. Otherwise it declines that offer.
     pub accepts_reads: bool,
     /// Makes every batch get fail, as after a break in history.
     pub has_break: bool,

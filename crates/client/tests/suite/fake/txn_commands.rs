@@ -2,7 +2,6 @@
 
 use std::sync::atomic::Ordering;
 
-use base::ClusterLevel;
 use bytes::Bytes;
 use proto::kvrpcpb;
 use proto::tikvpb::{batch_commands_request::request::Cmd, batch_commands_response::response::Cmd as Answer};
@@ -114,7 +113,6 @@ impl FakeStore {
                     }
                 }))
             }
-            Cmd::Apply(_) if self.fake.pd_level.load(Ordering::SeqCst) > 0 => Answer::Apply(level_too_low()),
             _ => return None,
         })
     }
@@ -211,18 +209,6 @@ impl State {
     fn epoch_of(&self, context: &Option<Box<kvrpcpb::Context>>) -> Option<proto::metapb::RegionEpoch> {
         let id = context.as_ref()?.region_id;
         self.regions.iter().find(|region| region.id == id)?.region_epoch
-    }
-}
-
-fn level_too_low() -> kvrpcpb::ApplyResponse {
-    let required = ClusterLevel::V0_3.require(ClusterLevel::V0_4, "an atomic batch");
-    let error = kvrpcpb::KeyError {
-        abort: required.expect_err("a lower level").to_string(),
-        ..Default::default()
-    };
-    kvrpcpb::ApplyResponse {
-        error: Some(Box::new(error)),
-        ..Default::default()
     }
 }
 

@@ -1,14 +1,13 @@
-//! Batches and TTLs on a cluster that knows neither, such as TiKV. The fake store panics if it receives a batch while PD
-//! reports no level.
+//! Batches and TTLs on TiKV, which knows neither. The fake store panics if it receives a batch.
 
-use client::{Applied, Check, Mutation};
+use client::{Applied, Check, ErrorCode, Isolation, Mutation};
 
 use super::*;
 
 #[tokio::test]
 async fn a_batch_runs_as_a_transaction_and_releases_its_locks() {
     for options in setups() {
-        let (fake, client) = start(options).await;
+        let (fake, client) = start_tikv(options).await;
         let register = || {
             let mutations = vec![Mutation::put("ada", "1"), Mutation::add("users", 1), Mutation::max("top", -3)];
             client.apply(vec![Check::absent("ada")], mutations)
@@ -32,17 +31,8 @@ async fn a_batch_runs_as_a_transaction_and_releases_its_locks() {
 }
 
 #[tokio::test]
-async fn a_batch_commits_on_a_store_that_has_not_learned_of_the_finished_upgrade() {
-    let (fake, client) = start_v1().await;
-    fake.pd_level.store(base::ClusterLevel::V0_4.into(), Ordering::SeqCst);
-    let applied = client.apply(vec![], vec![Mutation::add("users", 1)]).await.expect("apply");
-    assert!(matches!(applied, Applied::Committed { .. }), "{applied:?}");
-    assert_eq!(must_get(&client, "users").await, Some("1".into()));
-}
-
-#[tokio::test]
 async fn what_the_stores_would_misinterpret_is_rejected() {
-    let (_fake, client) = start_v1().await;
+    let (_fake, client) = start_tikv(ClientOptions::default()).await;
     let minute = Duration::from_secs(60);
     let mut txn = client.begin(TxnOptions::default());
     let put = txn.put_with_ttl("a", "v", minute).await;
@@ -56,4 +46,29 @@ async fn what_the_stores_would_misinterpret_is_rejected() {
         .apply(vec![Check::commit_ts("a", Ts(0))], vec![Mutation::delete("a")])
         .await;
     assert_eq!(unchanged.expect_err("no commit timestamps").hint(), Hint::Refused);
+}
+
+#[tokio::test]
+async fn a_feature_that_tikv_lacks_is_named_and_asks_for_no_upgrade() {
+    let (fake, client) = start_tikv(ClientOptions::default()).await;
+    let mut guarded = client.begin(TxnOptions::default());
+    guarded.guard(Check::absent("b"));
+    guarded.put("a", "v").await.expect("put");
+    let mut serializable = client.with_isolation(Isolation::Serializable).begin(TxnOptions::default());
+    serializable.get("b").await.expect("get");
+    serializable.put("a", "v").await.expect("put");
+    for (feature, error) in [
+        ("a guard", guarded.commit().await.err()),
+        ("a serializable transaction", serializable.commit().await.err()),
+        ("a commit token", client.reserve_token("a".into()).await.err()),
+    ] {
+        let error = error.expect(feature);
+        assert!(
+            error.to_string().ends_with(&format!("only Ferrite supports {feature}")),
+            "{error}"
+        );
+        assert_eq!(error.code(), ErrorCode::Other);
+    }
+    assert_eq!(must_get(&client, "a").await, None);
+    assert_eq!(fake.level_reads.load(Ordering::SeqCst), 0);
 }

@@ -7,8 +7,7 @@ use super::*;
 async fn secondary_commits_are_batched_only_on_ferrite() {
     const COUNT: u64 = 40;
     for is_tikv in [false, true] {
-        let (fake, client) = start_v1().await;
-        fake.is_tikv.store(is_tikv, Ordering::SeqCst);
+        let (fake, client) = start_as(is_tikv, ClientOptions::default()).await;
         let write = |number| {
             let changes = ["a", "h"].map(|first| (format!("{first}{number}").into(), Some("1".into())));
             client.write(changes.into(), TxnOptions::default())

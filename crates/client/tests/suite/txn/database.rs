@@ -6,7 +6,6 @@ use super::*;
 
 async fn open() -> (Arc<Fake>, Database) {
     let fake = Fake::start(true).await;
-    fake.pd_level.store(5, Ordering::SeqCst);
     let db = client::open(&format!("{0}, {0}", fake.endpoint())).await.expect("open");
     (fake, db)
 }

@@ -24,7 +24,7 @@ async fn gc_resolves_locks_up_to_the_safe_point() {
 
 #[tokio::test]
 async fn gc_stops_at_a_service_safe_point() {
-    let (fake, client) = start_v1().await;
+    let (fake, client) = start_tikv(ClientOptions::default()).await;
     let held = now(&client).await;
     fake.held_by_service.store(held.0, Ordering::SeqCst);
     assert_eq!(client.gc(now(&client).await).await.expect("gc"), held);

@@ -9,7 +9,6 @@ use super::*;
 async fn keys_are_validated_in_pages() {
     for (changed, hung_store) in [("a/0", 3), ("z", 0)] {
         let (fake, client) = start_v1().await;
-        fake.pd_level.store(5, Ordering::SeqCst);
         let mut txn = client.with_isolation(Isolation::Serializable).begin(TxnOptions::default());
         let keys = (0..1500).map(|number| format!("a/{number}")).chain(["z".to_owned()]);
         assert!(txn.batch_get(keys).await.expect("read").is_empty());
@@ -31,7 +30,6 @@ async fn keys_are_validated_in_pages() {
 async fn the_client_validates_if_the_store_ignores_the_reads() {
     for (changed, commits) in [("a", false), ("b", true)] {
         let (fake, client) = start_v1().await;
-        fake.pd_level.store(5, Ordering::SeqCst);
         let mut txn = client.with_isolation(Isolation::Serializable).begin(TxnOptions::default());
         assert_eq!(txn.get("a").await.expect("read"), None);
         txn.put("c", "none").await.expect("put");
@@ -47,7 +45,6 @@ async fn the_client_validates_if_the_store_ignores_the_reads() {
 #[tokio::test]
 async fn a_split_after_a_lost_one_step_commit_does_not_repeat_the_function() {
     let (fake, client) = start_v1().await;
-    fake.pd_level.store(5, Ordering::SeqCst);
     fake.mvcc().accepts_reads = true;
     *fake.split_at_break.lock() = Some(b"b");
     fake.break_after_write.store(1, Ordering::SeqCst);

@@ -59,12 +59,6 @@ fn initialized() -> Row {
     row(LogType::Initialized, b"", 0)
 }
 
-async fn start_tikv() -> (Arc<Fake>, TxnClient) {
-    let (fake, client) = start_v1().await;
-    fake.is_tikv.store(true, Ordering::SeqCst);
-    (fake, client)
-}
-
 async fn watch_after_100(client: &TxnClient, range: impl Into<KeyRange>) -> Watch {
     let options = WatchOptions {
         after: Some(Ts(100)),
@@ -73,7 +67,6 @@ async fn watch_after_100(client: &TxnClient, range: impl Into<KeyRange>) -> Watc
     client.watch(range, options).await.expect("watch")
 }
 
-/// Stores of release 0.3.0 read only the name.
 #[tokio::test]
 async fn a_follower_sends_its_kind_and_its_name() {
     let (fake, client) = start_v1().await;
@@ -121,7 +114,7 @@ async fn a_watch_accepts_an_offered_idle_set_and_follows_it() {
 
 #[tokio::test]
 async fn watch_of_tikv_joins_both_phases_across_a_leader_change() {
-    let (fake, client) = start_tikv().await;
+    let (fake, client) = start_tikv(ClientOptions::default()).await;
     let mut watch = watch_after_100(&client, "a".."c").await;
     let mut feed = fake.next_feed().await;
     let request = feed.request().await;
@@ -168,7 +161,7 @@ async fn watch_of_tikv_joins_both_phases_across_a_leader_change() {
 
 #[tokio::test]
 async fn watch_of_tikv_accepts_the_prefix_r_and_empty_rows() {
-    let (fake, client) = start_tikv().await;
+    let (fake, client) = start_tikv(ClientOptions::default()).await;
     let mut watch = watch_after_100(&client, KeyRange::prefix("row/")).await;
     let mut feed = fake.next_feed().await;
     let request = feed.request().await;
@@ -181,7 +174,7 @@ async fn watch_of_tikv_accepts_the_prefix_r_and_empty_rows() {
 
 #[tokio::test]
 async fn watch_of_tikv_checks_the_safe_point() {
-    let (fake, client) = start_tikv().await;
+    let (fake, client) = start_tikv(ClientOptions::default()).await;
     fake.safe_point.store(150, Ordering::SeqCst);
     let mut watch = watch_after_100(&client, "a".."c").await;
     let mut feed = fake.next_feed().await;
@@ -198,7 +191,7 @@ async fn watch_of_tikv_checks_the_safe_point() {
 
 #[tokio::test]
 async fn watch_of_tikv_resolves_abandoned_locks() {
-    let (fake, client) = start_tikv().await;
+    let (fake, client) = start_tikv(ClientOptions::default()).await;
     leave_locks(&fake, &["d", "q"], 10, false);
     fake.pass(100);
     let _watch = watch_after_100(&client, "a".."c").await;
@@ -218,7 +211,7 @@ async fn watch_of_tikv_resolves_abandoned_locks() {
 
 #[tokio::test]
 async fn invalid_watches_are_rejected() {
-    let (_fake, client) = start_tikv().await;
+    let (_fake, client) = start_tikv(ClientOptions::default()).await;
     let future = WatchOptions {
         after: Some(Ts::MAX),
         ..Default::default()
