@@ -9,7 +9,7 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 pub fn add_pair(sum: &mut Checksum, key: &[u8], value: &[u8], expires_at: Expiry) {
     // Hashing both hashes binds the value to its key, so that swapped values change the sum.
     let hashes = u128::from(xxh3_64(key)) << 64 | u128::from(xxh3_64(value));
-    // The seed zero gives the unseeded hash, which release 0.3.0 computes. Whole seconds give that of release 0.4.0.
+    // A time in seconds and one in milliseconds never give the same seed. A pair without an expiry has the seed zero.
     let seed = match expires_at.to_wire() {
         (seconds, 0) => seconds,
         (_, ms) => !ms,

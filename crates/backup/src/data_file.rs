@@ -14,9 +14,9 @@ use crate::error::Defect;
 const BLOCK_BYTES: usize = 248 << 10;
 /// Above the size of any value that a store accepts.
 const BLOCK_BYTES_MAX: usize = 128 << 20;
-/// Precedes the expiry of a record that has one. It is no possible length of a shared prefix, so release 0.3.0 rejects the file.
+/// Precedes the expiry of a record that has one. It is no possible length of a shared prefix.
 const EXPIRY_MARK: u64 = 0xFFFF_FFFF;
-/// The same for an expiry in milliseconds, which release 0.4.0 rejects.
+/// The same for an expiry in milliseconds.
 const EXACT_EXPIRY_MARK: u64 = 0xFFFF_FFFE;
 const ZSTD_LEVEL: i32 = 1;
 

@@ -12,7 +12,7 @@ use crate::error::Defect;
 
 const MAGIC: &[u8; 8] = b"FRBACKUP";
 const VERSION: u32 = 1;
-/// A manifest with sections. Releases before 0.6.0 must not take it for a corrupt one, or they would prune its base.
+/// A manifest with sections.
 const VERSION_WITH_SECTIONS: u32 = 2;
 /// The version of the outer envelope. The bit is apart from the versions of the inner file, which can then advance.
 const ENCRYPTED: u32 = 1 << 8;

@@ -43,10 +43,7 @@ pub enum Error {
          and on the machine that runs the command; otherwise use object storage"
     )]
     NotShared { path: String },
-    #[error(
-        "{path} would have {bytes} bytes, which is too large to read back; select fewer keys, or use Ferrite's format after \
-         `ferrite ctl upgrade finish`"
-    )]
+    #[error("{path} would have {bytes} bytes, which is too large to read back; select fewer keys, or use Ferrite's format")]
     TooLarge { path: String, bytes: usize },
     #[error("{path} is missing")]
     Missing { path: String },
@@ -67,8 +64,6 @@ pub enum Error {
          --raw and another with --txn"
     )]
     MixedKinds(Coverage),
-    #[error("store {0} runs a release that cannot write TiKV's format; finish the upgrade, and repeat the command")]
-    OldStore(u64),
     #[error("{location} already contains a backup; choose a new location")]
     Exists { location: String },
     #[error("cannot resume the unfinished backup in {location}: {reason}; delete it or choose a new location")]
@@ -101,8 +96,6 @@ pub enum Error {
     StaleGrants(String),
     #[error("cannot revoke the certificates that the source has revoked: {0}")]
     Revocations(String),
-    #[error(transparent)]
-    Level(#[from] base::level::LevelError),
     #[error(
         "the Redis pool with the prefix \"{0}\" has converted raw records during the backup, which could therefore lack their \
          keys; convert the rest with `ferrite-cache-proxy migrate`, or stop the pool's writers, and repeat the command"

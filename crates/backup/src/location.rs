@@ -55,11 +55,11 @@ impl Location {
 
     /// Makes explicit what BR means where `ferrite ctl` means something else.
     pub fn adapt_from_br(storage: &mut Option<StorageBackend>) {
-        match storage.as_mut().and_then(|storage| storage.backend.as_mut()) {
-            Some(Backend::S3(s3)) => _ = s3.force_path_style.get_or_insert(false),
-            // BR prefers the SAS token to the key.
-            Some(Backend::AzureBlobStorage(azure)) if !azure.access_sig.is_empty() => azure.shared_key.clear(),
-            _ => {}
+        // BR prefers the SAS token to the key.
+        if let Some(Backend::AzureBlobStorage(azure)) = storage.as_mut().and_then(|storage| storage.backend.as_mut())
+            && !azure.access_sig.is_empty()
+        {
+            azure.shared_key.clear();
         }
     }
 

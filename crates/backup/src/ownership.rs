@@ -27,7 +27,7 @@ use crate::{Result, random_id};
 pub const DIRECTORY: &str = "OWNER";
 const FOREIGN: &str = "FOREIGN_";
 
-/// The default is a directory's first branch, which includes all that releases before 0.6.0 have written.
+/// The default is a directory's first branch, which includes all that was written before it had an owner.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Branch(pub u64);
 

@@ -9,7 +9,7 @@
 //! ```
 //!
 //! No file and no listing therefore has an entry for each region. A manifest without sections holds its pieces itself, and its
-//! files are next to it. That is the format of small backups and of releases before 0.6.0. It reads as one section. See RFC 39.
+//! files are next to it. That is the format of small backups. It reads as one section. See RFC 39.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};

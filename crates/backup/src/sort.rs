@@ -1,7 +1,7 @@
 //! [`Sorter`]: reduces changes of a log to the latest one of each key, in key order, with bounded memory (RFC 41).
 //!
-//! It is an external merge sort, whose result is a [`Run`] in a temporary file. Stores use it, and below cluster level 6, so does the
-//! command of a restore.
+//! It is an external merge sort, whose result is a [`Run`] in a temporary file. Stores use it, and so does a restore
+//! whose tasks would be too large for them.
 
 mod batch;
 mod run;

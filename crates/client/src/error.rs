@@ -96,8 +96,8 @@ pub enum Error {
     /// A store could not serve a region. Appears as the cause of [`Error::DeadlineExceeded`].
     #[error("region {region}: {message}")]
     Region { region: u64, message: String },
-    /// A store rejected the request. [`Error::code`] says why.
-    #[error("store rejected the request: {}{}", ErrorCode::detach(.message).0, keyspace_advice(.message))]
+    /// A store rejected the request, or the client knows that the cluster cannot serve it. [`Error::code`] says why.
+    #[error("{}", describe_refusal(.message))]
     Refused { message: String },
     /// Another transaction wrote a key of this one after it began. Nothing was committed. [`Error::is_conflict`] covers all
     /// conflicts.
@@ -299,6 +299,14 @@ fn undetermined_advice(cause: Option<&Error>) -> &'static str {
     match cause.and_then(Unsettled::within) {
         Some(_) => "pass this error's token to `outcome` before writing again",
         None => "read before writing again",
+    }
+}
+
+fn describe_refusal(message: &str) -> String {
+    match ErrorCode::detach(message) {
+        // This concerns the whole cluster.
+        (text, Some(ErrorCode::LevelTooLow)) => text.to_owned(),
+        (text, _) => format!("store rejected the request: {text}{}", keyspace_advice(message)),
     }
 }
 

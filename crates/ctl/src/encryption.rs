@@ -42,6 +42,10 @@ pub async fn run(global: &Args, out: &mut Output<impl Write>, args: &EncryptionA
     if summary.is_current
         && let Err(error) = refresh_nodes(global, &mut summary).await
     {
+        // PD may have had no leader for the first check.
+        if crate::floor::is_too_old(&error) {
+            return Err(error);
+        }
         eprintln!("warning: nodes that have just joined may be missing: {error:#}");
     }
     let (stores, members) = (summary.stores.iter(), summary.members.iter());

@@ -118,6 +118,10 @@ async fn ranges(client: &RawClient, out: &mut Output<impl Write>) -> anyhow::Res
 }
 
 async fn list(client: &RawClient, out: &mut Output<impl Write>) -> anyhow::Result<()> {
+    // TiKV's stores do not list their feeds.
+    if client.pd().is_tikv() {
+        return Ok(out.table(Vec::new())?);
+    }
     let (stores, mut rows, mut failed) = (client.pd().stores(true).await?, Vec::new(), 0);
     let clock = client.pd().clock_map().await?;
     for store in &stores {
@@ -125,8 +129,6 @@ async fn list(client: &RawClient, out: &mut Output<impl Write>) -> anyhow::Resul
         let now = clock.time_of(client.pd().timestamp().await?);
         let feeds = match connect(client, &store.address)?.list(ListRequest {}).await {
             Ok(response) => response.into_inner().feeds,
-            // An older store serves no feeds.
-            Err(status) if status.code() == Code::Unimplemented => continue,
             Err(status) => {
                 eprintln!("store {} at {}: {}", store.id, store.address, status.message());
                 failed += 1;
@@ -205,7 +207,7 @@ fn classify(response: Result<Response<RawFeedResponse>, Status>) -> anyhow::Resu
         Ok(response) if !response.error.is_empty() => Err(anyhow!(response.error)),
         Ok(response) => Ok(response.region_error.map_or(Ok(response.ranges), |error| Err(error.message))),
         Err(status) => match status.code() {
-            Code::Unimplemented => bail!("its version does not support raw feeds; upgrade it first"),
+            Code::Unimplemented => bail!("only Ferrite supports raw feeds"),
             Code::PermissionDenied | Code::Unauthenticated => bail!("{}", status.message()),
             _ => Ok(Err(status.message().to_owned())),
         },

@@ -269,9 +269,7 @@ fn store_fields(store: &metapb::Store, summary: Option<&Summary>, is_json: bool)
     };
     let (versions, labels): (Vec<_>, Vec<_>) = store.labels.iter().partition(|label| label.key == VERSION_LABEL);
     let labels: Vec<String> = labels.iter().map(|label| format!("{}={}", label.key, label.value)).collect();
-    // Releases before 0.3.0 register no version, but the collectors recognize 0.2.0.
-    let polled = || summary?.versions.as_ref()?.get(&store.address).filter(|_| state != "removed");
-    let version = versions.last().map(|label| &label.value).or_else(polled);
+    let version = versions.last().map(|label| &label.value);
     let mut fields = vec![
         ("id", store.id.into()),
         ("state", state.into()),
@@ -283,7 +281,7 @@ fn store_fields(store: &metapb::Store, summary: Option<&Summary>, is_json: bool)
             ("ferrite_version", json!(version)),
         ]);
     } else {
-        fields.push(("version", version.map_or("<0.3.0", String::as_str).into()));
+        fields.push(("version", json!(version)));
     }
     fields.push(("labels", json!(labels)));
     fields
@@ -368,15 +366,15 @@ mod tests {
                     .map(|(_, value)| value),
             )
         };
-        assert_eq!(shown(&store, false), json!(["down", "<0.3.0", []]));
+        assert_eq!(shown(&store, false), json!(["down", null, []]));
         assert_eq!(shown(&store, true), json!(["silent", "8.5.0", null, []]));
         store.set_state(metapb::StoreState::Offline);
         store.last_heartbeat = i64::MAX;
         store.labels.push(metapb::StoreLabel {
             key: VERSION_LABEL.into(),
-            value: "0.3.0".into(),
+            value: "0.7.0".into(),
         });
-        assert_eq!(shown(&store, false), json!(["draining", "0.3.0", []]));
-        assert_eq!(shown(&store, true), json!(["leaving", "8.5.0", "0.3.0", []]));
+        assert_eq!(shown(&store, false), json!(["draining", "0.7.0", []]));
+        assert_eq!(shown(&store, true), json!(["leaving", "8.5.0", "0.7.0", []]));
     }
 }

@@ -49,10 +49,7 @@ enum Action {
 
 pub async fn run(global: &Args, out: &mut Output<impl Write>, args: &JobArgs) -> Result<bool> {
     let cluster = crate::connect_for_job(global).await?;
-    let (backups, now_ms) = match Link::connect_if_supported(&crate::site(global)).await? {
-        Some(link) => link.list().await?,
-        None => Default::default(),
-    };
+    let (backups, now_ms) = Link::connect(&crate::site(global)).await?.list().await?;
     match &args.action {
         None | Some(Action::List) => list(&cluster, out, &backups, now_ms).await,
         Some(Action::Remove { id: Some(id), .. }) if backups.schedules.iter().any(|schedule| schedule.name == *id) => {

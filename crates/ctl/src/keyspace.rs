@@ -3,7 +3,7 @@
 use std::io::Write;
 
 use anyhow::ensure;
-use base::{ByteSize, ClusterLevel, Span};
+use base::{ByteSize, Span};
 use proto::ferrite_pd::{KeyspacesRequest, MakeKeyspaceRequest};
 use proto::ferrite_tenant::change::Kind;
 use proto::ferrite_tenant::{Priority, SetQuota, SetState, Usage};
@@ -96,11 +96,6 @@ pub async fn run(args: &Args, out: &mut Output<impl Write>, keyspace: &KeyspaceA
             gc_life,
             priority,
         } => {
-            if gc_life.is_some() || priority.is_some() {
-                // A PD leader of release 0.5.0 would ignore both, and report success.
-                let level = connect(args).await?.pd().cluster_level().await?;
-                level.require(ClusterLevel::V0_6, "a keyspace's GC life time or priority")?;
-            }
             let mut link = Link::connect(args).await?;
             let quota = SetQuota {
                 keyspace: link.keyspace(name).await?.id,

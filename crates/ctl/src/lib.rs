@@ -17,6 +17,7 @@ mod encryption;
 mod entry;
 mod feed;
 mod flashback;
+mod floor;
 mod gc;
 mod groups;
 mod help;
@@ -318,6 +319,7 @@ pub async fn run(mut args: Args, load: LoadSettings) -> anyhow::Result<ExitCode>
     );
     let (requirement, site) = (tikv::FerriteRequirement::of(&args), site(&args));
     match (execute(args, load).await, requirement) {
+        (Err(error), _) if floor::is_too_old(&error) => Err(error),
         (Err(error), Some(requirement)) => Err(requirement.explain(error).await),
         (Err(error), None) => Err(role::explain(&site, error).await),
         (outcome, _) => outcome,

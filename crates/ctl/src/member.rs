@@ -117,8 +117,11 @@ async fn state(probes: &dashboard::Client, member: &Member) -> &'static str {
     }
 }
 
-/// Returns the IDs of the members that do not vote yet. The list is empty while there is no leader.
+/// Returns the IDs of the members that do not vote yet. The list is empty while there is no leader, and for TiKV.
 pub(super) async fn learners(client: &RawClient) -> anyhow::Result<Vec<u64>> {
+    if client.pd().is_tikv() {
+        return Ok(Vec::new());
+    }
     let cluster_id = client.pd().cluster_id();
     let Some((mut link, _)) = leader(client).await? else {
         return Ok(Vec::new());
@@ -128,8 +131,7 @@ pub(super) async fn learners(client: &RawClient) -> anyhow::Result<Vec<u64>> {
             let learners = answer.into_inner().members.into_iter().filter(|member| member.is_learner);
             Ok(learners.map(|member| member.id).collect())
         }
-        // A leader of an earlier version does not report learners.
-        Err(status) if matches!(status.code(), Code::Unimplemented | Code::Unavailable) => Ok(Vec::new()),
+        Err(status) if status.code() == Code::Unavailable => Ok(Vec::new()),
         Err(status) => bail!("{}", status.message()),
     }
 }

@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use base::{MonoTime, WallTime};
-use bytes::Bytes;
 use client::{Api, ClientOptions, Profile, RawClient};
 use proto::ferrite_pd::schedule::Kind;
 use proto::ferrite_tenant::Revocation;
@@ -15,7 +14,7 @@ use proto::metapb::{Store, StoreState};
 use proto::pdpb::Member;
 use recovery::Cluster;
 
-use crate::{inspect, member, safe_to_stop, schedule};
+use crate::{member, safe_to_stop, schedule};
 
 /// The timeout of each step but the drain. It exceeds the time after which PD considers a store down.
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -66,8 +65,6 @@ pub async fn revoke_host(profile: &Profile, host: &str, cutoff: WallTime) -> Res
 impl<'a> Removal<'a> {
     async fn connect(profile: &Profile, host: &'a str) -> Result<Removal<'a>> {
         let endpoints = endpoints(profile, host);
-        let cluster = Cluster::connect(&endpoints, options(profile)).await?;
-        recovery::access::check_level(&cluster).await?;
         let client = RawClient::connect(&endpoints, options(profile)).await?;
         let probes = dashboard::Client::new(client.pd().dialer().clone());
         Ok(Removal { client, probes, host })
@@ -161,13 +158,8 @@ impl<'a> Removal<'a> {
             eprintln!("the cluster has no store on {}", self.host);
             return Ok(());
         };
-        let mut drained_to = Bytes::new();
         while let Some(store) = self.client.pd().stores(true).await?.iter().find(|store| store.id == id) {
             ensure!(store.state() != StoreState::Up, "the drain of store {id} was canceled");
-            // Up to release 0.5.0, PD never ends the drain of a store that is down. The first pass may have taken hours.
-            if self.is_drained(id, &mut drained_to).await? && self.is_drained(id, &mut Bytes::new()).await? {
-                let _rejected_after_a_recent_heartbeat = schedule::change(&self.client, Kind::LoseStore(id), TIMEOUT).await;
-            }
             tokio::time::sleep(POLL_PAUSE).await;
         }
         eprintln!("removed store {id}");
@@ -188,29 +180,6 @@ impl<'a> Removal<'a> {
             "store {store} is down, and still needed: {reasons}; see docs/operate/recover.md"
         );
         Ok(())
-    }
-
-    /// Advances `key` to the first region that has a replica on the store, or that PD does not know. Returns true if there is none.
-    async fn is_drained(&self, store: u64, key: &mut Bytes) -> Result<bool> {
-        loop {
-            let page = self
-                .client
-                .pd()
-                .scan_regions(key.clone(), Bytes::new(), inspect::PAGE)
-                .await?;
-            if page.is_empty() {
-                return Ok(false);
-            }
-            for region in page.into_iter().filter_map(|found| found.region) {
-                if region.start_key > *key || region.peers.iter().any(|peer| peer.store_id == store) {
-                    return Ok(false);
-                }
-                if region.end_key.is_empty() {
-                    return Ok(true);
-                }
-                *key = region.end_key;
-            }
-        }
     }
 }
 

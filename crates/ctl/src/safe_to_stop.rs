@@ -1,8 +1,7 @@
 //! `safe-to-stop`: checks that PD and every region keep their quorum without a node, and that the node could start again.
 //!
 //! PD notices a dead store only after 20 s, and a collector after several seconds. A script that restarts nodes is faster than
-//! that, so this command contacts every node itself. It does without the requests that an older release lacks, so that it
-//! can guide an upgrade.
+//! that, so this command contacts every node itself.
 
 mod quorum;
 
@@ -13,7 +12,7 @@ use std::time::Duration;
 use base::{MonoTime, Span};
 use bytes::Bytes;
 use client::RawClient;
-use dashboard::{Client, Condition, Health, WriteState};
+use dashboard::{Client, Condition, Health};
 use futures::future::join_all;
 use net::addr::strip_scheme;
 use proto::ferrite_pd::CheckRulesRequest;
@@ -115,10 +114,6 @@ pub async fn reasons(
     let states = states.await;
     nodes.iter_mut().zip(states).for_each(|(node, state)| node.state = state);
     join_all(nodes.iter_mut().map(|node| add_member_links(probes, node))).await;
-    let health = super::inspect::summary(client).await.map(|summary| summary.health);
-    if let Some(health) = &health {
-        add_collected(&mut nodes, health);
-    }
     let Some(mut check) = Check::new(&nodes, name) else {
         return Ok(None);
     };
@@ -144,6 +139,7 @@ pub async fn reasons(
     let Some(timeout) = files_timeout else {
         return Ok(Some(check.reasons()));
     };
+    let health = super::inspect::summary(client).await.map(|summary| summary.health);
     nodes.retain(|node| check.stopping.contains(&node.address));
     let of_files = check_files(probes, &nodes, health.as_ref(), timeout).await;
     Ok(Some([check.reasons(), of_files].concat()))
@@ -202,20 +198,6 @@ async fn add_member_links(probes: &Client, node: &mut Node) {
             Ok(names) => *unreachable = names,
             Err(error) => state.obstacles.push(format!("it has not checked its links: {error}")),
         }
-    }
-}
-
-/// Only the collectors know the crash loops of release 0.2.0, and the full disks of releases up to 0.3.0.
-fn add_collected(nodes: &mut [Node], health: &Health) {
-    for Node { address, state, .. } in nodes {
-        let Some(state) = state else { continue };
-        let address = &*address;
-        let holds = |condition| (health.reasons.iter()).any(|reason| reason.is(condition) && reason.nodes.contains(address));
-        state.is_crash_looping |= holds(Condition::CrashLoop);
-        state.writes.entry(address.clone()).or_insert_with(|| WriteState {
-            is_disk_full: holds(Condition::DiskFull),
-            ..WriteState::default()
-        });
     }
 }
 

@@ -180,7 +180,7 @@ impl Collector {
                     unreachable.push((directory(&address), Err(error.to_string())));
                     continue;
                 }
-                // A node of an earlier release still has profiles.
+                // A node that fails this request may still have profiles.
                 status => serde_json::from_slice(&status.unwrap_or_default()).unwrap_or_default(),
             };
             let own_address = status["pd"]["address"].as_str().or(status["stores"][0]["address"].as_str());

@@ -293,7 +293,7 @@ async fn call<A>(timeout: Duration, call: impl Future<Output = Result<Response<A
     match tokio::time::timeout(timeout, call).await {
         Ok(Ok(response)) => Ok(response.into_inner()),
         Ok(Err(status)) if status.code() == Code::Unimplemented => Err(anyhow!(
-            "PD does not support grants, quotas and the states of keyspaces: upgrade all nodes"
+            "only Ferrite's PD supports grants, quotas and the states of keyspaces"
         )),
         Ok(Err(status)) if std::error::Error::source(&status).is_some() => Err(anyhow!(
             "lost the connection to the PD leader ({}): a change may have been applied; run the command again",

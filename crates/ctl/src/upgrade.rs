@@ -82,6 +82,8 @@ async fn finish(args: &Args, wait: Duration) -> anyhow::Result<Option<Survey>> {
     let mut is_first_failure = true;
     loop {
         let (obstacle, has_begun) = match Cluster::read(args).await {
+            // Waiting cannot help.
+            Err(error) if crate::floor::is_too_old(&error) => return Err(error),
             Err(error) => (error, false),
             Ok(Cluster { survey, .. }) if survey.level >= TARGET => match survey.check_recorded(TARGET) {
                 Ok(()) => return Ok(Some(survey)),
@@ -96,7 +98,7 @@ async fn finish(args: &Args, wait: Duration) -> anyhow::Result<Option<Survey>> {
                         if std::mem::take(&mut is_first_failure) {
                             deadline = deadline.max(MonoTime::now() + CONFLICT_TIMEOUT);
                         }
-                        let is_undetermined = is_undetermined(&error);
+                        let is_undetermined = !error.status().is_client_error();
                         (error.into(), is_undetermined)
                     }
                 },
@@ -114,11 +116,6 @@ async fn finish(args: &Args, wait: Duration) -> anyhow::Result<Option<Survey>> {
             }
         }
     }
-}
-
-/// Returns false if PD has rejected the request. An older leader responds with 501.
-fn is_undetermined(error: &Error) -> bool {
-    !error.status().is_client_error() && error.status() != 501
 }
 
 impl Cluster {

@@ -12,6 +12,7 @@ pub struct Shape {
     pub api: ApiVersion,
     pub stores: usize,
     pub agents: usize,
+    /// The level at which the clusters start: the floor, or the newest one.
     pub level: ClusterLevel,
     pub has_long_keys: bool,
 }
@@ -24,7 +25,7 @@ impl Shape {
             stores: [1, 1, 2][(seed % 3) as usize],
             agents: [1, 1, 1, 2, 3][(seed % 5) as usize],
             level: if seed % 7 == 6 {
-                ClusterLevel::V0_5
+                ClusterLevel::OLDEST
             } else {
                 ClusterLevel::NEWEST
             },

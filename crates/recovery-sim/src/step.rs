@@ -150,10 +150,6 @@ impl Action {
         (Action::Standby as usize..=Action::Advice as usize).contains(&(self as usize))
     }
 
-    pub fn needs_newest_level(self) -> bool {
-        matches!(self, Action::Claim | Action::RevokeCertificate)
-    }
-
     pub fn name(self) -> &'static str {
         ROWS[self as usize].name
     }

@@ -149,8 +149,6 @@ pub async fn start(disks: &Disks, pd: pd::Handle, addresses: &[String]) -> anyho
     for (index, link) in links.into_iter().enumerate() {
         let (id, engine) = (stored[0].peers[index].store_id, Arc::new(disks.engines[index].clone()));
         link.put_store(disks.describe(id, &addresses[index]), deadline()).await?;
-        // The level decides how the link reads safe points.
-        link.cluster_level(deadline()).await?;
         let safe_point = SafePoint::default();
         safe_point.raise_each(&link.gc_safe_point(deadline()).await?);
         let clock = ClockFollower::start(link.clone(), engine.clone(), safe_point.clone(), true).await?;

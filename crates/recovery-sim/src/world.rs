@@ -113,9 +113,6 @@ impl World {
     }
 
     async fn act(&mut self, step: Step) -> Result<()> {
-        if step.action.needs_newest_level() {
-            self.upgrade().await?;
-        }
         match step.action {
             Action::Upgrade => self.upgrade().await,
             Action::Wait => self.wait(Duration::from_secs(1 + step.pick as u64)).await,

@@ -1,7 +1,6 @@
 //! Revokes certificates, and copies revocations from a backup or a primary (RFC 38). All of it requires the admin role.
 
 use backup::{Error, Result};
-use base::ClusterLevel;
 use proto::ferrite_tenant::change::Kind;
 use proto::ferrite_tenant::{Revocation, RevokeCertificates};
 use proto::revocation::PER_REQUEST_MAX;
@@ -14,7 +13,6 @@ use crate::{Connections, tenants};
 /// # Errors
 /// PD changes nothing if that would lock out the caller, or without `force`, a running node.
 pub async fn revoke(cluster: &Connections, revocations: Vec<Revocation>, force: bool) -> Result<Vec<String>> {
-    check_level(cluster).await?;
     let request = RevokeCertificates {
         revocations,
         force,
@@ -23,19 +21,11 @@ pub async fn revoke(cluster: &Connections, revocations: Vec<Revocation>, force: 
     Ok(tenants::send(cluster, Kind::RevokeCertificates(request)).await?.unconfirmed)
 }
 
-/// Fails if the cluster cannot revoke certificates yet.
-pub async fn check_level(cluster: &Connections) -> Result<()> {
-    Ok(cluster.level().await?.require(ClusterLevel::V0_6, "revoking certificates")?)
-}
-
 /// Adds the revocations of another cluster. Returns the running nodes that have not confirmed all of them.
 ///
 /// # Errors
 /// Fails if one would lock out the caller or a running node. It first adds the others, because a failover may come before the remedy.
 pub async fn copy(cluster: &Connections, revocations: &[Revocation]) -> Result<Vec<String>> {
-    if !revocations.is_empty() {
-        check_level(cluster).await?;
-    }
     let (mut chunks, mut unconfirmed, mut refusal) = (Vec::from_iter(revocations.chunks(PER_REQUEST_MAX)), Vec::new(), None);
     while let Some(chunk) = chunks.pop() {
         let request = RevokeCertificates {

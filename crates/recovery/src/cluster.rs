@@ -20,7 +20,7 @@ const RECHECK_INTERVAL: Duration = Duration::from_secs(5);
 const RECHECK_TIMEOUT: Duration = Duration::from_secs(1);
 const CALLS_PER_STORE: usize = 4;
 
-/// The cluster that a job works on.
+/// The Ferrite cluster that a job works on.
 pub struct Cluster {
     pub(crate) client: TxnClient,
     /// Resolves the locks of all keyspaces.
@@ -46,6 +46,9 @@ impl Cluster {
     pub async fn connect(endpoints: &[&str], options: ClientOptions) -> Result<Cluster> {
         let connect = |api| TxnClient::connect(endpoints, ClientOptions { api, ..options.clone() });
         let client = connect(Api::V1).await?;
+        if client.pd().is_tikv() {
+            return Err(Error::Unsupported("a TiKV cluster"));
+        }
         let stores = client.pd().stores(true).await?;
         let label = stores
             .iter()

@@ -15,7 +15,7 @@ use backup::stored::{Backup, is_removed};
 use backup::summary::{BR_INDEX, MANIFEST, STARTED, Summary};
 use backup::tikv::{self, TikvBackup};
 use backup::{Coverage, Error, Location, Progress, ReadOptions, Report, Result, envelope, random_id, sections, span};
-use base::{ClusterLevel, Ts};
+use base::Ts;
 use futures::{StreamExt, stream};
 use parking_lot::Mutex;
 use proto::ferrite_backup::{Base, Format, Manifest};
@@ -114,7 +114,7 @@ pub async fn create(cluster: &Cluster, options: &CreateOptions, report: Report<'
 async fn run_until_readable(job: &mut Job<'_>, lease: &Lease<'_>, mut is_resumed: bool, report: Report<'_>) -> Result<Outcome> {
     let mut warnings = Vec::new();
     loop {
-        if !is_resumed && job.options.format == Format::Ferrite && job.cluster.level().await? >= ClusterLevel::V0_6 {
+        if !is_resumed && job.options.format == Format::Ferrite {
             job.header.sections = exporter::plan(job.cluster, &job.header.spans).await?;
         }
         let mut survey = Survey::take(job.cluster, &job.header.spans).await?;
@@ -135,7 +135,7 @@ async fn run_until_readable(job: &mut Job<'_>, lease: &Lease<'_>, mut is_resumed
             // A base that the cluster does not remember may be that of a copy. The digests of all keys then decide.
             let lineage = job.header.lineage.as_ref().zip(mark_of(&base.manifest));
             let is_own = lineage.is_some_and(|(lineage, mark)| lineage.marks.contains(mark));
-            job.skips_unchanged = is_own && !is_in_doubt && job.cluster.level().await? >= ClusterLevel::V0_6;
+            job.skips_unchanged = is_own && !is_in_doubt;
         }
         lease.set_snapshot_ts(Ts(job.header.snapshot_ts));
         let reason = if is_resumed && survey.is_restored_since(snapshot::oldest_ts(&job.header)) {
@@ -258,8 +258,7 @@ impl<'a> Job<'a> {
         }
         metadata.narrow(cluster.api, &spans);
         let has_all_keyspaces = cluster.api == ApiVersion::V2 && spans.iter().all(span::is_unbounded);
-        let isolates_keyspaces =
-            has_all_keyspaces && options.format == Format::Ferrite && cluster.level().await? >= ClusterLevel::V0_5;
+        let isolates_keyspaces = has_all_keyspaces && options.format == Format::Ferrite;
         let owner = Owner::of_parent(cluster, &directory).await?;
         let header = Manifest {
             branch: owner.as_ref().map_or(0, |owner| owner.branch().0),
@@ -410,9 +409,7 @@ impl<'a> Job<'a> {
     /// The stores destroy a removed keyspace without failing a read, but only after PD has recorded the removal. So the backup
     /// has all keys of a keyspace that still exists now.
     async fn final_header(&self) -> Result<Manifest> {
-        let Some(current) = Tenants::read(self.cluster).await? else {
-            return Ok(self.header.clone());
-        };
+        let current = Tenants::read(self.cluster).await?;
         let (record, only) = (current.into_record(&self.header.spans), span::keyspace_of(&self.header.spans));
         for keyspace in record.keyspaces.iter().filter(|keyspace| is_removed(keyspace)) {
             let cannot_be_marked = self.options.format == Format::Tikv && !self.header.keyspaces.contains(keyspace);

@@ -10,7 +10,7 @@ pub struct Crew {
 }
 
 impl Crew {
-    /// Asks for this many helpers. PD starts at most one on each other agent, and none below cluster level 6.
+    /// Asks for this many helpers. PD starts at most one on each other agent.
     pub fn request(&self, helpers: u32) {
         self.requested.set(Some(helpers));
     }

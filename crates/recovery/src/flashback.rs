@@ -1,6 +1,6 @@
 //! Coordinates a flashback of a transactional range. `txn::flashback` describes the protocol.
 //!
-//! 1. **Plan** checks the stores, their disks, the time, GC, other jobs, Redis pools and the breaks in history. It changes
+//! 1. **Plan** checks the stores' disks, the time, GC, other jobs, Redis pools and the breaks in history. It changes
 //!    nothing.
 //! 2. **Act** closes all regions, and checks the breaks again, because a closed region accepts no range deletion or ingestion. It
 //!    then reverts and reopens each region, or only reopens them if it has found a break.
@@ -17,12 +17,12 @@ use std::cell::Cell;
 use std::time::Duration;
 
 use backup::remote::retry;
-use backup::{Coverage, Error, Progress, Report, Result, span};
+use backup::{Coverage, Error, Progress, Report, Result};
 use base::Ts;
 use bytes::Bytes;
 use prost::Message;
 use proto::ferrite_backup::{Family, FlashbackCheckpoint, Job, Span};
-use proto::jobs::{FLASHBACK, RESTORE};
+use proto::jobs::FLASHBACK;
 use storage::ApiVersion;
 use txn::flashback::Flashback;
 
@@ -145,8 +145,6 @@ impl<'a> Target<'a> {
     /// Checks that the flashback can finish. Returns the checkpoint of the interrupted run that it continues, if there is one.
     async fn check(&self, to_ts: Ts) -> Result<Option<FlashbackCheckpoint>> {
         let cluster = self.cluster;
-        let stores = retry(async || Ok(cluster.pd().stores(true).await?)).await?;
-        pd::upgrade::check_flashback(&stores).map_err(Error::Flashback)?;
         let earlier = lease::unfinished(cluster, self.spans()).await?;
         let is_in_the_way = |job: &&Job| match job.kind.as_str() {
             FLASHBACK => checkpoint(job).is_some() && (job.spans != self.spans() || job.snapshot_ts != to_ts.0),
@@ -163,6 +161,7 @@ impl<'a> Target<'a> {
         let regions = self.regions(&|_| {});
         regions.check_open().await?;
         regions.check_role().await?;
+        let stores = retry(async || Ok(cluster.pd().stores(true).await?)).await?;
         regions.check_space(&stores).await?;
         if let Some(reason) = self.find_obstacle(to_ts).await? {
             return Err(Error::Flashback(reason));
@@ -203,15 +202,7 @@ impl<'a> Target<'a> {
     /// Returns the break or the fence that prevents the flashback.
     async fn find_obstacle(&self, to_ts: Ts) -> Result<Option<String>> {
         let found = breaks::list(self.cluster, self.spans()).await?;
-        let obstacle = history::flashback_obstacle(self.cluster.api, &found, to_ts);
-        if obstacle.is_some() || !found.is_partial {
-            return Ok(obstacle);
-        }
-        // Stores of release 0.3.0 list no breaks, and PD knows only the latest restore.
-        let is_later_restore =
-            |job: &Job| job.kind == RESTORE && job.ended_ms > to_ts.physical_ms() && span::overlap(&job.spans, self.spans());
-        let restore = lease::list(self.cluster).await?.succeeded.into_iter().find(is_later_restore);
-        Ok(restore.map(|Job { id, .. }| format!("restore job {id} has replaced the history of these keys since that time")))
+        Ok(history::flashback_obstacle(self.cluster.api, &found, to_ts))
     }
 
     async fn run(

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use backup::remote::retry;
 use backup::{Coverage, Error, Result};
-use base::{ClusterLevel, Ts, runtime};
+use base::{Ts, runtime};
 use proto::ferrite_backup::Span;
 use proto::pdpb::pd_client::PdClient;
 use proto::pdpb::{self, KeyspaceScope, ResponseHeader};
@@ -26,8 +26,7 @@ pub enum Scope {
     Keyspace(Option<u32>),
     /// Uses a service safe point instead of a barrier, so it also works with TiKV and with a tenant's certificate.
     Service(Option<u32>),
-    /// The raw and transactional keys of one keyspace. It holds the cluster on API V1, where they are ordinary keys, and below
-    /// cluster level 6, where only the shared safe point keeps the raw journal.
+    /// The raw and transactional keys of one keyspace. It holds the cluster on API V1, where they are ordinary keys.
     Tenant(u32),
 }
 
@@ -180,14 +179,14 @@ impl<'a> GcHold<'a> {
         let stores = retry(async || Ok(self.connections.pd().stores(true).await?)).await?;
         let mut labels = stores.iter().flat_map(|store| &store.labels);
         let is_v2 = labels.any(|label| label.key == proto::API_LABEL && label.value == ApiVersion::V2.name());
-        Ok((is_v2 && self.connections.level().await? >= ClusterLevel::V0_6).then_some(Scope::Keyspace(Some(id))))
+        Ok(is_v2.then_some(Scope::Keyspace(Some(id))))
     }
 
     /// Returns the timestamp that GC may have reached.
     async fn update_service(&self, keyspace_id: Option<u32>, ts: Ts, ttl: Duration) -> Result<Ts, client::Error> {
         let pd = self.connections.pd();
         let update = |id| pd.update_service_safe_point(&self.name, id, ts, ttl);
-        if keyspace_id.is_some() && pd.cluster_level().await? >= ClusterLevel::V0_6 {
+        if keyspace_id.is_some() && !pd.is_tikv() {
             let own = update(keyspace_id).await?;
             // The job may have started before the upgrade.
             return match pd.update_service_safe_point(&self.name, None, ts, Duration::ZERO).await {
@@ -195,13 +194,11 @@ impl<'a> GcHold<'a> {
                 _ => Ok(own),
             };
         }
-        let global = match update(None).await {
-            global if keyspace_id.is_none() => return global,
-            // The keyspace of a tenant has its own safe point.
-            Err(error) if has_code(&error, Code::PermissionDenied) => return update(keyspace_id).await,
-            global => global?,
-        };
-        // Depending on PD's version and settings, a keyspace follows either the global safe point or its own.
+        let global = update(None).await?;
+        if keyspace_id.is_none() {
+            return Ok(global);
+        }
+        // Depending on TiKV's version and settings, a keyspace follows either the global safe point or its own.
         match update(keyspace_id).await {
             Err(error) if has_code(&error, Code::Unimplemented) => Ok(global),
             own => Ok(own?.max(global)),

@@ -2,9 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use backup::remote::retry;
 use backup::{Coverage, Error, Result};
-use base::{ClusterLevel, Ts};
+use base::Ts;
 use parking_lot::Mutex;
 use proto::ferrite_backup::backup_store_client::BackupStoreClient;
 use proto::ferrite_backup::{Family, RegionSpan, Span};
@@ -38,9 +37,7 @@ pub async fn narrow(cluster: &Cluster, mut spans: Vec<Span>, requested: Option<K
 
 /// Fails if a transactional key has an expiry at `ts`. The stores reject one that is written later when they meet it.
 pub async fn check_no_expiries(cluster: &Cluster, spans: &[Span], ts: Ts) -> Result<()> {
-    // No key has one below this level, and a store of release 0.3.0 would report any data.
-    let is_raw = spans.iter().all(|span| Kind::of(span) == Kind::Raw);
-    if is_raw || retry(async || Ok(cluster.pd().cluster_level().await?)).await? < ClusterLevel::V0_4 {
+    if spans.iter().all(|span| Kind::of(span) == Kind::Raw) {
         return Ok(());
     }
     let probed = cluster.for_each_region(spans, async |route| {

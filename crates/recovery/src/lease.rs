@@ -529,8 +529,6 @@ fn is_outdated(job: &Job, revision: i64, records: &[KeyValue]) -> bool {
 
 fn conflict(job: &Job, other: &Job) -> bool {
     let are_compatible = match [job.kind.as_str(), other.kind.as_str()] {
-        // A follower of release 0.3.0 does not identify its log, which it may know by another name.
-        [CONTINUOUS_BACKUP, CONTINUOUS_BACKUP] if other.log_place == 0 => false,
         [CONTINUOUS_BACKUP, CONTINUOUS_BACKUP] => return job.id != other.id && is_same_log(job, other),
         // It records what any other job does.
         [CONTINUOUS_BACKUP, _] | [_, CONTINUOUS_BACKUP] => true,

@@ -31,7 +31,7 @@ use backup::directory::Directory;
 use backup::error::Rival;
 use backup::ownership::{self, Branch, Ownership, Record, Term};
 use backup::{Error, Location, Result};
-use base::{ClusterLevel, Ts, runtime};
+use base::{Ts, runtime};
 use proto::ferrite_backup::{Mark, Marks};
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -183,7 +183,7 @@ impl<'a> Owner<'a> {
         }
         // A claim that this cluster has never had was the operator's decision for the other copy.
         let is_undecided = term.number == 0 || marks::of_claim(self.connections, term.claim).await? != Marks::default();
-        if is_undecided && !found.is_disputed() && self.connections.level().await? >= ClusterLevel::V0_6 {
+        if is_undecided && !found.is_disputed() {
             let _repeated_later = self.records.create_message(&term.dispute_marker(), &()).await;
         }
         Err(self.not_owner(Rival::Copy))

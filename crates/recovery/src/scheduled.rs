@@ -15,7 +15,7 @@ use backup::log::{self, Log};
 use backup::prune::{self, Verdict};
 use backup::stored::Entry;
 use backup::{Error, Location, Report, Result, catalog};
-use base::{ClusterLevel, Ts, WallTime};
+use base::{Ts, WallTime};
 use client::Keyspace;
 use proto::ferrite_agent::Spec;
 
@@ -40,7 +40,6 @@ pub struct Archive<'a> {
     directory: Directory,
     cache: catalog::Cache,
     spec: &'a Spec,
-    level: ClusterLevel,
     stores: Stores<'a>,
 }
 
@@ -66,21 +65,18 @@ impl<'a> Archive<'a> {
         }
         let directory = Directory::open(location)?;
         Owner::open(cluster, &directory).await?;
-        let level = cluster.level().await?;
         Ok(Archive {
             cluster,
             directory,
             cache,
             spec,
-            level,
-            stores: Stores::new(cluster, level, spec.rate_limit),
+            stores: Stores::new(cluster, spec.rate_limit),
         })
     }
 
     /// Checks the segments of the log that end after `ts`. Returns how far the log had come, and its first defect.
     pub async fn verify_log(&self, ts: Ts, report: Report<'_>) -> Result<(Ts, Option<Error>)> {
         if self.spec.is_continuous
-            && self.level >= ClusterLevel::V0_6
             && let Some(log) = Log::open(&self.directory).await?
         {
             let confirmed = log.confirmed();

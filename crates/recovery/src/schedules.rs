@@ -4,7 +4,6 @@ mod commands;
 
 use std::time::Duration;
 
-use base::level::LevelError;
 use base::{ClusterLevel, runtime};
 use client::Pd;
 use proto::ferrite_agent::backup_schedules_client::BackupSchedulesClient;
@@ -48,8 +47,6 @@ pub enum Error {
     #[error("schedule {schedule} is paused, but {kind} job {id} still runs; stop its command, and repeat this one")]
     StillRunning { schedule: String, kind: String, id: String },
     #[error(transparent)]
-    Level(#[from] LevelError),
-    #[error(transparent)]
     Client(#[from] client::Error),
     #[error(transparent)]
     Job(#[from] backup::Error),
@@ -61,17 +58,14 @@ pub struct Link {
 }
 
 impl Link {
-    /// Fails if the cluster's level has no schedules.
     pub async fn connect(site: &Site) -> Result<Link> {
-        let (link, level) = Link::open(site).await?;
-        level.require(ClusterLevel::V0_5, "a backup schedule")?;
-        Ok(link)
-    }
-
-    /// Returns `None` if the cluster's level has no schedules.
-    pub async fn connect_if_supported(site: &Site) -> Result<Option<Link>> {
-        let (link, level) = Link::open(site).await?;
-        Ok((level >= ClusterLevel::V0_5).then_some(link))
+        let (endpoints, timeout) = (&site.endpoints, site.options.deadline);
+        let pd = match &site.options.tls {
+            Some(tls) => Pd::connect_secure(endpoints, timeout, tls).await?,
+            None => Pd::connect(endpoints, timeout).await?,
+        };
+        let connections = Connections::new(&pd).with_timings(site.timings);
+        Ok(Link { connections, timeout })
     }
 
     pub fn pd(&self) -> &Pd {
@@ -166,15 +160,11 @@ impl Link {
         Ok(())
     }
 
-    /// Connects at any cluster level.
+    /// Like [`Link::connect`], and also returns the cluster level.
     pub async fn open(site: &Site) -> Result<(Link, ClusterLevel)> {
-        let (endpoints, timeout) = (&site.endpoints, site.options.deadline);
-        let pd = match &site.options.tls {
-            Some(tls) => Pd::connect_secure(endpoints, timeout, tls).await?,
-            None => Pd::connect(endpoints, timeout).await?,
-        };
-        let connections = Connections::new(&pd).with_timings(site.timings);
-        Ok((Link { connections, timeout }, pd.cluster_level().await?))
+        let link = Link::connect(site).await?;
+        let level = link.pd().cluster_level().await?;
+        Ok((link, level))
     }
 
     async fn call<T>(&self, call: impl AsyncFn(Channel) -> Result<Response<T>, Status>) -> Result<T> {

@@ -5,16 +5,14 @@ use std::cell::Cell;
 use backup::log::clock;
 use backup::remote::Route;
 use backup::{Error, Result, policy, span};
-use base::ClusterLevel;
 use bytes::Bytes;
 use proto::ferrite_backup::backup_store_client::BackupStoreClient;
 use proto::ferrite_backup::restore_pd_client::RestorePdClient;
 use proto::ferrite_backup::{Family, LogTenants, RestoreKeyspaceRequest, Span};
 use proto::ferrite_tenant::change::Kind;
 use proto::ferrite_tenant::tenants_client::TenantsClient;
-use proto::ferrite_tenant::{Change, ChangeRequest, ChangeResponse, DescribeRequest, Policy, Quota};
+use proto::ferrite_tenant::{Change, ChangeRequest, ChangeResponse, DescribeRequest, Policy};
 use proto::keyspacepb::KeyspaceMeta;
-use tonic::Code;
 
 use crate::Connections;
 
@@ -31,8 +29,7 @@ pub struct Tenants {
 }
 
 impl Tenants {
-    /// Returns `None` for TiKV and for releases before 0.3.0.
-    pub async fn read(cluster: &Connections) -> Result<Option<Tenants>> {
+    pub async fn read(cluster: &Connections) -> Result<Tenants> {
         let request = DescribeRequest {
             cluster_id: cluster.id(),
         };
@@ -42,16 +39,10 @@ impl Tenants {
                 .describe(request)
                 .await
         };
-        let described = match cluster.call_pd(describe).await {
-            Err(Error::Rpc {
-                code: Code::Unimplemented,
-                ..
-            }) => return Ok(None),
-            described => described?,
-        };
-        // Release 0.4.0 names no obstacle. A simulated network has no TLS, but its clusters carry grants.
+        let described = cluster.call_pd(describe).await?;
+        // PD names no obstacle to a caller without TLS. A simulated network has none either, but its clusters carry grants.
         let is_plain = described.obstacle.is_empty() && !cluster.pd().dialer().is_secure() && !base::runtime::is_simulated();
-        Ok(Some(Tenants {
+        Ok(Tenants {
             keyspaces: described.keyspaces,
             policy: described.policy.unwrap_or_default(),
             obstacle: if is_plain {
@@ -59,7 +50,7 @@ impl Tenants {
             } else {
                 described.obstacle
             },
-        }))
+        })
     }
 
     /// Returns why a job that fills `spans` must not make this cluster enforce grants.
@@ -87,25 +78,6 @@ pub fn open_warning(reason: &str) -> String {
         "the source enforces grants, but this cluster will not, because {reason}; every client can read and change these keys, \
          see docs/operate/tenants.md"
     )
-}
-
-/// Leaves the GC life times and priorities out of `policy` if the cluster cannot store them yet, and then returns a warning.
-pub(crate) async fn fit_to_level(cluster: &Connections, policy: &mut Policy) -> Result<Option<String>> {
-    let quotas = policy.keyspaces.iter_mut().filter_map(|limited| limited.quota.as_mut());
-    let newer = Vec::from_iter(quotas.filter(|quota| (quota.gc_life_time_ms, quota.priority) != (0, 0)));
-    if newer.is_empty() {
-        return Ok(None);
-    }
-    let Err(error) = cluster.level().await?.require(ClusterLevel::V0_6, "storing them") else {
-        return Ok(None);
-    };
-    for quota in newer {
-        (quota.gc_life_time_ms, quota.priority) = (0, 0);
-    }
-    policy.keyspaces.retain(|limited| limited.quota != Some(Quota::default()));
-    Ok(Some(format!(
-        "the keyspaces get no GC life times or priorities, because {error}"
-    )))
 }
 
 /// Applies a change, and returns the running nodes that have not confirmed it.

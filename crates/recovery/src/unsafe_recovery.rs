@@ -59,7 +59,7 @@ pub enum Error {
     Unreported(u64, #[source] Box<Error>),
     #[error("remove store {0}")]
     NotRemoved(StoreId, #[source] Box<Error>),
-    #[error("store {0} has failed a step; start or upgrade it, and repeat the command")]
+    #[error("store {0} has failed a step; start it or see its log, and repeat the command")]
     Step(u64, #[source] Box<Error>),
     #[error("PD has no leader; see `ferrite ctl member`")]
     NoPdLeader,

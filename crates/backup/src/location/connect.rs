@@ -177,7 +177,7 @@ fn check_s3_environment(s3: &S3, builder: &AmazonS3Builder) -> Result<()> {
 /// The endpoint with the bucket in its host name, which is empty for AWS itself. Returns `None` for path-style requests.
 pub(super) fn virtual_hosted_endpoint(s3: &S3) -> Option<String> {
     // A wildcard certificate does not cover a bucket name with dots.
-    if s3.force_path_style != Some(false) || s3.bucket.contains('.') {
+    if s3.force_path_style() || s3.bucket.contains('.') {
         return None;
     }
     if s3.endpoint.is_empty() {

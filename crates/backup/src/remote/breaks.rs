@@ -4,9 +4,9 @@
 //! that the job took *before* it last checked its lease. A job with a later one can take the keys over, and the earlier job's
 //! changes then fail with [`Error::LeaseLost`].
 //!
-//! Below cluster level 4, on stores of release 0.3.0 and on TiKV, a change records nothing and returns false.
+//! TiKV has neither breaks nor fences. Its history is empty, and a change records nothing and returns false.
 
-use std::cell::{Cell, RefCell};
+use std::cell::RefCell;
 use std::fmt;
 
 use base::{ClockMap, Ts, WallTime};
@@ -20,7 +20,6 @@ pub use proto::ferrite_raft::Cause;
 use proto::ferrite_raft::break_update::Action;
 use proto::ferrite_raft::{BreakUpdate, RangeEvent};
 use storage::ApiVersion;
-use tonic::Code;
 
 use super::Connections;
 use super::Route;
@@ -49,8 +48,6 @@ pub struct History {
     pub fences: Vec<Fence>,
     /// The transactional keys that are closed for a flashback, with its start timestamp.
     pub closed: Vec<(Span, Ts)>,
-    /// A store cannot list its breaks, because it is TiKV or of release 0.3.0.
-    pub is_partial: bool,
 }
 
 /// Begins a restore. Call it before the first change of the keys. It takes over what an earlier restore has left open.
@@ -80,6 +77,9 @@ pub async fn unfence(cluster: &Connections, spans: &[Span], owner: Ts) -> Result
 
 /// Asks the leaders, which wakes their regions.
 pub async fn list(cluster: &Connections, spans: &[Span]) -> Result<History> {
+    if cluster.pd().is_tikv() {
+        return Ok(History::default());
+    }
     let (history, spans) = (RefCell::new(History::default()), distinct(spans));
     let map = cluster.clock_map().await?;
     let visit = async |route: &Route| {
@@ -87,13 +87,9 @@ pub async fn list(cluster: &Connections, spans: &[Span]) -> Result<History> {
             context: Some(Box::new(cluster.context(route))),
         };
         let call = async |channel| FeedsClient::new(channel).list_breaks(request).await;
-        match if_implemented(cluster.call_store(route.leader.store_id, call).await)? {
-            Some(response) => {
-                check_region(route, response.region_error.as_deref())?;
-                history.borrow_mut().add(&route.span, &response, &map);
-            }
-            None => history.borrow_mut().is_partial = true,
-        }
+        let response = cluster.call_store(route.leader.store_id, call).await?;
+        check_region(route, response.region_error.as_deref())?;
+        history.borrow_mut().add(&route.span, &response, &map);
         Ok::<(), Error>(())
     };
     cluster.visit_regions(&spans, CONCURRENCY, visit).await?;
@@ -171,9 +167,11 @@ impl Break {
     }
 }
 
-/// Returns true if every region has the update.
+/// Returns false on TiKV.
 async fn update(cluster: &Connections, spans: &[Span], action: Action, cause: Cause, owner: Ts) -> Result<bool> {
-    let (is_complete, spans) = (Cell::new(true), distinct(spans));
+    if cluster.pd().is_tikv() {
+        return Ok(false);
+    }
     let visit = async |route: &Route| {
         let request = UpdateBreaksRequest {
             context: Some(Box::new(cluster.context(route))),
@@ -187,19 +185,19 @@ async fn update(cluster: &Connections, spans: &[Span], action: Action, cause: Ca
             }),
         };
         let call = async |channel| FeedsClient::new(channel).update_breaks(request).await;
-        let outcome = match if_implemented(cluster.call_store(route.leader.store_id, call).await)? {
-            Some(response) => check_region(route, response.region_error.as_deref()).map(|()| response.outcome())?,
-            None => Outcome::Unsupported,
-        };
-        match outcome {
-            Outcome::Done => {}
-            Outcome::Unsupported => is_complete.set(false),
-            Outcome::Superseded => return Err(Error::LeaseLost),
+        let response = cluster.call_store(route.leader.store_id, call).await?;
+        check_region(route, response.region_error.as_deref())?;
+        match Outcome::try_from(response.outcome) {
+            Ok(Outcome::Done) => Ok(()),
+            Ok(Outcome::Superseded) => Err(Error::LeaseLost),
+            _ => Err(Error::Region {
+                region: route.region.id,
+                reason: format!("its leader has not recorded the change (outcome {})", response.outcome),
+            }),
         }
-        Ok::<(), Error>(())
     };
-    cluster.visit_regions(&spans, CONCURRENCY, visit).await?;
-    Ok(is_complete.get())
+    cluster.visit_regions(&distinct(spans), CONCURRENCY, visit).await?;
+    Ok(true)
 }
 
 /// Leaves one span for all raw families.
@@ -220,16 +218,6 @@ fn span_of(raw: bool, start: &Bytes, end: &Bytes) -> Span {
         family: family.into(),
         start: start.clone(),
         end: end.clone(),
-    }
-}
-
-fn if_implemented<T>(response: Result<T>) -> Result<Option<T>> {
-    match response {
-        Err(Error::Rpc {
-            code: Code::Unimplemented,
-            ..
-        }) => Ok(None),
-        other => other.map(Some),
     }
 }
 

@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
-use base::{ClockMap, ClusterLevel, StoreId, Timings, Ts, runtime};
+use base::{ClockMap, StoreId, Timings, Ts, runtime};
 use client::{Pd, ReadAhead};
 use parking_lot::Mutex;
 use proto::ferrite_backup::backup_store_client::BackupStoreClient;
@@ -71,11 +71,6 @@ impl Connections {
         retry(async || Ok(self.pd().clock_map().await?)).await
     }
 
-    /// Fetches the cluster level, with retries.
-    pub async fn level(&self) -> Result<ClusterLevel> {
-        retry(async || Ok(self.pd().cluster_level().await?)).await
-    }
-
     /// Calls PD's leader, with retries.
     pub async fn call_pd<T>(&self, call: impl AsyncFn(Channel) -> Result<Response<T>, Status>) -> Result<T> {
         retry(async || {
@@ -129,9 +124,7 @@ fn unpack<T>(peer: String, response: Result<Response<T>, Status>) -> Result<T> {
         peer,
         code: status.code(),
         message: match status.code() {
-            Code::Unimplemented => {
-                "its version is too old for this command; finish the upgrade, or use the `ferrite ctl` of its version".to_owned()
-            }
+            Code::Unimplemented => "it does not serve this call, which requires a Ferrite cluster".to_owned(),
             _ => status.message().to_owned(),
         },
     })

@@ -15,7 +15,7 @@ use crate::Args;
 use crate::output::{Output, precise_time};
 use crate::tenants::Link;
 
-/// The start of the year 2000. Releases before 0.6.0 give all certificates the same, earlier time of issue.
+/// The start of the year 2000. A certificate that does not record its time of issue states an earlier one.
 const DATED_FROM_MS: u64 = 946_684_800_000;
 
 const EXAMPLES: &str = "\

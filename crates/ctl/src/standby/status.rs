@@ -82,9 +82,7 @@ pub async fn run(global: &Args, out: &mut Output<impl Write>) -> Result<bool> {
 
 /// A standby that its agents cannot start has no job, and so no row.
 async fn warn_of_schedules(global: &Args) -> Result<()> {
-    let Some(link) = Link::connect_if_supported(&crate::site(global)).await? else {
-        return Ok(());
-    };
+    let link = Link::connect(&crate::site(global)).await?;
     let (backups, now_ms) = link.list().await?;
     for schedule in backups.schedules.iter().filter(|schedule| schedule.spec().is_standby) {
         for problem in problems(schedule, &backups.agents, now_ms) {

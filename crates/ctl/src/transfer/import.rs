@@ -77,8 +77,8 @@ pub async fn run(global: &crate::Args, out: &mut Output<impl Write>, args: &Impo
         input.checks.is_encoded = cluster.keyspace_id.is_some();
         input.checks.has_expiry = cluster.supports_ttl().await? != Some(false);
         input.checks.ttl_error = if args.txn {
-            let error = "a TTL on a transactional key requires cluster level 4: remove it, or run `ferrite ctl upgrade finish`";
-            (!cluster.supports_txn_ttl().await?).then_some(error)
+            let error = "TiKV does not support TTL on transactional keys: remove it";
+            cluster.pd().is_tikv().then_some(error)
         } else {
             let error = "API V1 does not support TTL on raw keys: remove it, pass --txn, or create the cluster with \
                          --api-version v1ttl or v2";
@@ -94,7 +94,7 @@ pub async fn run(global: &crate::Args, out: &mut Output<impl Write>, args: &Impo
     Ok(true)
 }
 
-/// The lowest limit of the stores that report one. TiKV and release 0.2.0 do not.
+/// The lowest limit of the stores that report one. TiKV's do not.
 async fn entry_max(cluster: &Dataset) -> anyhow::Result<Option<ByteSize>> {
     let (connections, stores) = (&cluster.connections, cluster.pd().stores(true).await?);
     let limits = join_all(stores.iter().map(|store| connections.limits(store.id, LIMIT_TIMEOUT))).await;
@@ -110,7 +110,7 @@ async fn fenced_ranges(cluster: &Dataset, range: &KeyRange) -> Option<KeySet> {
     let fences = listed.ok().and_then(Result::ok).unwrap_or_default().fences;
     let api = cluster.keyspace_id.map_or(ApiVersion::V1, |_| ApiVersion::V2);
     let mut fenced: Option<KeySet> = None;
-    // A standby has no fence below cluster level 4, or if its follower is no admin.
+    // A standby has no fence if its follower is no admin.
     let roles = tokio::time::timeout(LIMIT_TIMEOUT, Box::pin(recovery::lease::roles(connections))).await;
     let roles = roles.ok().and_then(Result::ok).unwrap_or_default();
     let standbys = roles.entries().iter().filter(|entry| entry.role == Role::Standby);

@@ -78,7 +78,7 @@ impl World {
         Ok(())
     }
 
-    /// Takes a backup into the directory itself. If that is rejected, puts one there as release 0.5.0 would have.
+    /// Takes a backup into the directory itself. If that is rejected, moves one there, because old directories can have one.
     pub(super) async fn add_stray_backup(&mut self, step: Step) -> Result<()> {
         let (step, path) = (Step { keys: "", ..step }, self.directories[step.dir].path.clone());
         self.enter(step.on, step.dir);

@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use base::ClusterLevel;
 use proto::ferrite_agent::{Done, Outcome, Run, Schedule, Spec, TaskKind, edit};
 use recovery::Site;
 use recovery::schedules::Link;
@@ -30,11 +29,7 @@ impl World {
         let spec = existing.and_then(|schedule| schedule.spec).unwrap_or_else(|| Spec {
             place: DESTINATION.to_owned(),
             every_ms: EVERY.as_millis() as u64,
-            full_every_ms: if self.shape.level < ClusterLevel::V0_6 {
-                0
-            } else {
-                EVERY.as_millis() as u64 * [3, 1, 0][step.pick % 3]
-            },
+            full_every_ms: EVERY.as_millis() as u64 * [3, 1, 0][step.pick % 3],
             is_continuous: step.pick.is_multiple_of(2),
             keep_ms: if step.pick < 6 { KEEP.as_millis() as u64 } else { 0 },
             ..Spec::default()

@@ -1,7 +1,7 @@
 //! Changes grants, quotas, keyspaces and revocations, and checks that the changes last, also through standbys and backups.
 
 use anyhow::{Context, Result, ensure};
-use base::{ClusterLevel, Ts};
+use base::Ts;
 use pd::role::Role;
 use proto::ferrite_tenant::change::Kind;
 use proto::ferrite_tenant::grant::Scope;
@@ -31,7 +31,7 @@ impl World {
         let (on, zone) = (step.on, step.pick % ZONES.len());
         let setting = match (step.action, self.shape.api, step.pick) {
             (Action::RevokeCertificate, ..) => Setting::Revocation(step.pick),
-            (_, ApiVersion::V2, 2 | 3) if self.shape.level >= ClusterLevel::V0_6 => Setting::LifeTime(zone),
+            (_, ApiVersion::V2, 2 | 3) => Setting::LifeTime(zone),
             (_, ApiVersion::V2, 4 | 5) => Setting::Quota(zone),
             (_, ApiVersion::V2, 6 | 7) => Setting::SpareKeyspace,
             _ => Setting::Grant(zone),
@@ -134,9 +134,7 @@ impl World {
     }
 
     async fn tenants(&self, on: usize) -> Result<Tenants> {
-        Tenants::read(&Connections::new(self.clusters[on].pd()))
-            .await?
-            .context("PD serves no tenants")
+        Ok(Tenants::read(&Connections::new(self.clusters[on].pd())).await?)
     }
 }
 

@@ -2,8 +2,7 @@
 //!
 //! A backup's digest is the XOR of the hashes of its visible versions. An increment that reads every key also computes the digest
 //! at its base's snapshot, which shows whether a range deletion or an ingestion has changed that snapshot. This is needed only
-//! where the breaks in history do not decide: with stores of release 0.3.0, after the removal of a table or a keyspace, and after
-//! a break just before the base.
+//! where the breaks in history do not decide: after the removal of a table or a keyspace, and after a break just before the base.
 //!
 //! Otherwise the stores skip the unchanged keys, whose share of the digest follows from the base. For example, the base has
 //! `a ^ b`, and a store reports that `b` has become `c`. The unchanged keys have `a`, so the new digest is `a ^ c`.

@@ -213,10 +213,7 @@ impl Exporter<'_> {
         };
         let step = async |route: Route| {
             let piece = export::piece(cluster, &route, &mut request).await?;
-            if let Some(file) = &piece.file {
-                if options.format == Format::Tikv && file.tikv.is_none() {
-                    return Err(Error::OldStore(route.leader.store_id));
-                }
+            if piece.file.is_some() {
                 *self.job.written_files.lock() += 1;
             }
             self.progress

@@ -21,8 +21,8 @@ use crate::breaks::{self, Break, Cause, History};
 use crate::forget::Claim;
 use crate::{Cluster, history, lease};
 
-/// A break may change keys for this long after its timestamp. Each store dates a destruction by itself, and the exports of
-/// release 0.5.0 do not wait for a break in progress.
+/// A break may change keys for this long after its timestamp. Each store dates a destruction by itself, and an old backup
+/// may not have waited for a break in progress.
 const BREAK_DURATION_MS: u64 = 600_000;
 
 /// The state of a backup's keys. Take it with the lease, so that no restore can begin afterwards.
@@ -93,7 +93,7 @@ impl<'a> Survey<'a> {
 
     /// Fails if a restore of some of the keys is unfinished.
     pub fn check_restores(&self) -> Result<()> {
-        // Below cluster level 4, only the job's record shows a restore.
+        // A restore has its record before it opens its break.
         if let Some(Job { id, .. }) = self.jobs.unfinished.iter().find(|job| job.kind == RESTORE) {
             return Err(Error::Unfinished(format!(
                 "restore job {id} on these keys is unfinished; repeat it, or give it up with `ferrite ctl job remove {id} --yes`"

@@ -156,7 +156,7 @@ impl<'a> Destination<'a> {
         let _turn = self.tenants_writer.acquire().await;
         // The timestamp comes first, so that a follower which was paused cannot replace newer grants.
         let read = async { Ok::<_, Error>((self.cluster.timestamp().await?, Tenants::read(self.cluster).await?)) };
-        let Ok(Ok((now, Some(tenants)))) = runtime::timeout(PD_TIMEOUT, read).await else {
+        let Ok(Ok((now, tenants))) = runtime::timeout(PD_TIMEOUT, read).await else {
             return Ok(None);
         };
         let record = tenants.into_record(&self.header.spans);

@@ -22,7 +22,7 @@ use super::spans::SpanSet;
 use crate::Cluster;
 use crate::follower::PROGRESS_INTERVAL;
 
-/// The name of a log's feeds. Stores of release 0.3.0 ignore [`Follower::Backup`], and recognize them by it.
+/// The name of a log's feeds.
 const FEED_NAME: &str = "backup follow";
 /// A divided log reads its feeds in rounds, and the changes of the next round wait in this buffer.
 const ROUND_BUFFER_BYTES: usize = 256 << 20;

@@ -4,7 +4,7 @@ use backup::directory::Directory;
 use backup::error::Rival;
 use backup::ownership::{Branch, Ownership, Record, Term};
 use backup::{Error, Location, Result, log};
-use base::{ClusterLevel, Ts, runtime};
+use base::{Ts, runtime};
 
 use super::{Authors, Owner, Ticket, marks};
 use crate::Connections;
@@ -75,12 +75,6 @@ async fn plan(connections: &Connections, directory: &Directory) -> Result<(Takeo
     } else {
         return Ok((Takeover::Uncontested, found));
     };
-    // An earlier release would not distinguish the branches.
-    let allowed = connections
-        .level()
-        .await?
-        .require(ClusterLevel::V0_6, "taking over a directory of backups");
-    allowed.map_err(|error| Error::Unfinished(error.to_string()))?;
     Ok((takeover, found))
 }
 

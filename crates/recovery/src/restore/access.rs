@@ -15,11 +15,10 @@ use backup::ownership::Ownership;
 use backup::policy::Record;
 use backup::stored::is_removed;
 use backup::{Error, ReadOptions, Result, catalog, policy};
-use base::ClusterLevel;
 use proto::ferrite_backup::{LogHeader, LogTenants, Span};
 use proto::ferrite_tenant::change::Kind;
 use proto::ferrite_tenant::grant::Scope;
-use proto::ferrite_tenant::{Adoption, Enforcement, Grant, Policy, Revocation, SetState};
+use proto::ferrite_tenant::{Adoption, Enforcement, Grant, Policy, Revocation};
 use proto::keyspacepb::{KeyspaceMeta, KeyspaceState};
 use proto::revocation;
 
@@ -145,7 +144,7 @@ impl Access {
                 ..Access::default()
             });
         };
-        let current = Tenants::read(cluster).await?.unwrap_or_default();
+        let current = Tenants::read(cluster).await?;
         let mut target = Target {
             created: created.iter().map(|keyspace| keyspace.id).collect(),
             is_origin,
@@ -157,25 +156,10 @@ impl Access {
         }
         target.policy = current.policy;
         let mut access = Access::decide(saved, &target);
-        warnings.extend(tenants::fit_to_level(cluster, &mut access.policy).await?);
-        if access.has_entries()
-            && let Err(error) = cluster
-                .level()
-                .await?
-                .require(ClusterLevel::V0_5, "restoring grants and quotas")
-        {
-            access
-                .warnings
-                .push(format!("set up the grants and quotas yourself, because {error}"));
-            (access.policy.grants, access.policy.keyspaces) = Default::default();
-        }
         let has_new_revocations = !revocation::missing(&target.policy.revocations, &saved.revocations).is_empty();
         // A repetition sends them again, because a node may not have confirmed them.
         if (has_new_revocations || !is_origin) && !injected_bugs::on(Bug::RestoreForgetsRevocations) {
             access.revocations.clone_from(&saved.revocations);
-        }
-        if has_new_revocations {
-            crate::access::check_level(cluster).await?;
         }
         if let Some(error) = unreadable
             .as_ref()
@@ -213,8 +197,7 @@ impl Access {
             )));
         }
         let failed = |error: Error| Error::Grants(error.to_string());
-        let adopts = self.has_entries() || (created.iter().any(is_closed) && cluster.level().await? >= ClusterLevel::V0_5);
-        if !adopts {
+        if !self.has_entries() && !created.iter().any(is_closed) {
             if self.enforces() {
                 tenants::enforce(cluster, Kind::Enforce(self.policy.enforcement))
                     .await
@@ -222,10 +205,6 @@ impl Access {
             }
             for keyspace in created {
                 tenants::create_keyspace(cluster, keyspace).await?;
-                if is_closed(keyspace) {
-                    let (keyspace, state) = (keyspace.id, KeyspaceState::Disabled.into());
-                    tenants::change(cluster, Kind::SetState(SetState { keyspace, state })).await?;
-                }
             }
             return Ok(());
         }

@@ -47,8 +47,6 @@ pub struct Batches {
     /// Counts each file once, even if it is in several batches.
     pub totals: Totals,
     pub bytes_by_family: BTreeMap<i32, u64>,
-    pub has_expiries: bool,
-    pub has_exact_expiries: bool,
 }
 
 pub struct Batch {
@@ -89,8 +87,6 @@ impl Batches {
             all: Vec::new(),
             totals: Totals::default(),
             bytes_by_family: BTreeMap::new(),
-            has_expiries: false,
-            has_exact_expiries: false,
         };
         for source in ranges {
             let parts = batches.files.overlapping(&source).await?;
@@ -157,8 +153,6 @@ impl Batches {
                 *self.bytes_by_family.entry(part.span.family).or_default() += file.bytes;
             }
         }
-        self.has_expiries |= files.iter().any(|file| file.has_expiries);
-        self.has_exact_expiries |= files.iter().any(|file| file.has_exact_expiries);
         self.totals = [self.totals, Totals::of(new_files.into_iter())].into_iter().sum();
         self.all.push(Batch {
             spans: source.iter().filter_map(|span| self.mapping.translate(span)).collect(),

@@ -6,7 +6,7 @@ use std::time::Duration;
 use backup::remote::retry;
 use backup::summary::{Summary, Totals};
 use backup::{Coverage, Error, Report, Result};
-use base::{ByteSize, ClusterLevel};
+use base::ByteSize;
 use futures::future::join_all;
 use parking_lot::Mutex;
 use proto::ferrite_backup::backup_store_client::BackupStoreClient;
@@ -70,15 +70,6 @@ pub async fn make(
     resumed_files: Option<usize>,
 ) -> Result<(Plan, Metadata, Access)> {
     let stores = retry(async || Ok(cluster.pd().stores(true).await?)).await?;
-    if work.batches.has_expiries {
-        let level = retry(async || Ok(cluster.pd().cluster_level().await?)).await?;
-        let supported = if work.batches.has_exact_expiries {
-            level.require(ClusterLevel::V0_5, "a TTL in milliseconds")
-        } else {
-            level.require(ClusterLevel::V0_4, "a TTL on a transactional key")
-        };
-        supported.map_err(|error| Error::Incompatible(error.to_string()))?;
-    }
     let limits = reachable_stores(cluster, &stores).await?;
     let (down_stores, replicas) = (down(&stores, &limits), check_quorums(cluster, &work.spans, &limits).await?);
 
@@ -124,9 +115,7 @@ pub async fn make(
             "enforcement starts only while all stores are up, and store {store} is down"
         )));
     }
-    let is_enforced = Tenants::read(cluster)
-        .await?
-        .is_some_and(|tenants| tenants.policy.enforcement() == Enforcement::On);
+    let is_enforced = Tenants::read(cluster).await?.policy.enforcement() == Enforcement::On;
     let (id, mut known) = (
         work.coverage().keyspace_id,
         existing.keyspaces.iter().chain(&metadata.keyspaces),
@@ -182,7 +171,7 @@ async fn check_writable(cluster: &Cluster, spans: &[Span]) -> Result<()> {
     Err(Error::Infeasible(reason.to_owned()))
 }
 
-/// Fails if a store's version cannot verify a restore.
+/// Fails if a store rejects the call.
 async fn reachable_stores(cluster: &Cluster, stores: &[Store]) -> Result<BTreeMap<u64, Limits>> {
     let calls = stores
         .iter()

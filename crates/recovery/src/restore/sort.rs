@@ -6,7 +6,8 @@
 //! The pieces of the second step are restored like files, except that a store fetches them from another store. A task always has the
 //! same result, so a run that is lost with its store is made again when it is needed.
 //!
-//! Below cluster level 6, the command sorts all files into one run, and sends the pieces within its requests.
+//! If the log has too many replaced ranges for one request, the command sorts all files into one run, and sends the pieces within
+//! its requests.
 
 mod files;
 mod holders;
@@ -19,7 +20,6 @@ use backup::directory::Directory;
 use backup::rewrite::Prefixes;
 use backup::sort::{self, Filter, RESPONSE_BYTES_MAX, Run, Sorter};
 use backup::{Error, Progress, Report, Result, span};
-use base::ClusterLevel;
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, stream};
 use prost::Message;
@@ -83,7 +83,7 @@ impl Changes<'_> {
         } else {
             "sort raw"
         };
-        let runs = if fits && cluster.level().await? >= ClusterLevel::V0_6 {
+        let runs = if fits {
             self.sort_in_stores(cluster, sizes, phase, report).await?
         } else {
             vec![self.sort_here(sizes, phase, report).await?]

@@ -6,7 +6,6 @@ use backup::selection::find_keyspace;
 use backup::stored::{is_removed, keyspace_name};
 use backup::summary::Summary;
 use backup::{Coverage, Error, Location, Report, Result, policy, span};
-use base::ClusterLevel;
 use base::expiry::ExpiryClock;
 use client::Keyspace;
 use prost::Message;
@@ -169,8 +168,6 @@ impl Work {
 
     /// A resumed restore keeps the times of its first run, because its ingested files must match the final checksums.
     async fn choose_revival(&self, cluster: &Cluster, restarts: bool) -> Result<Revival> {
-        let supported = cluster.level().await?.require(ClusterLevel::V0_5, "--revive-expired");
-        supported.map_err(|error| Error::Incompatible(error.to_string()))?;
         // A killed restore counts as running until its lease expires.
         let mut earlier = lease::recorded(cluster).await?.unfinished;
         earlier.retain(|job| job.kind == proto::jobs::RESTORE && job.spans == self.spans && !restarts);

@@ -6,7 +6,7 @@ use backup::directory::Directory;
 use backup::stored::{Backup, verified_marker};
 use backup::summary::{MANIFEST, STARTED};
 use backup::{Error, Location, Report, Result, sections};
-use base::{ClusterLevel, runtime};
+use base::runtime;
 use proto::ferrite_agent::Run;
 use proto::ferrite_backup::Format;
 
@@ -57,11 +57,8 @@ impl Archive<'_> {
         Ok(outcome)
     }
 
-    /// The schedule's own backups, oldest first. Below cluster level 6, no run continues them.
+    /// The schedule's own backups, oldest first.
     async fn earlier(&self) -> Result<Vec<Earlier>> {
-        if self.level < ClusterLevel::V0_6 {
-            return Ok(Vec::new());
-        }
         let keyspaces = Metadata::of_cluster(self.cluster).await?.keyspaces;
         let spans = selection(self.spec).spans(self.cluster.api, &keyspaces)?;
         let mut entries = self.cache.list(&self.directory.location).await?;
@@ -113,10 +110,7 @@ impl Archive<'_> {
             records_failure: false,
         };
         let written = Box::pin(crate::create(self.cluster, &options, report)).await;
-        if written
-            .as_ref()
-            .is_err_and(|error| is_final(error) || self.level < ClusterLevel::V0_6)
-        {
+        if written.as_ref().is_err_and(is_final) {
             discard(&options.to, false).await;
         }
         // A base may have been damaged since its own verification. This comes after the export, for which GC does not wait long.

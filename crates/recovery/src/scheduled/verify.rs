@@ -6,7 +6,6 @@ use backup::directory::Directory;
 use backup::log::verifier::{Local, Verifier};
 use backup::stored::{Backup, newest_ts, verified_marker};
 use backup::{Error, Location, Progress, Report, Result, sections};
-use base::ClusterLevel;
 use futures::{StreamExt, TryStreamExt};
 use proto::ferrite_backup::backup_store_client::BackupStoreClient;
 use proto::ferrite_backup::{CheckFileRequest, Contents, DataFile};
@@ -20,8 +19,6 @@ const SHARE_BYTES: u64 = 16 << 30;
 
 pub struct Stores<'a> {
     cluster: &'a Cluster,
-    /// Below cluster level 6, a store would only compare the checksum, so this process reads the files.
-    is_supported: bool,
     rate_limit: Option<u64>,
     turn: Cell<usize>,
     /// Limits the files that this process has in memory.
@@ -29,10 +26,9 @@ pub struct Stores<'a> {
 }
 
 impl<'a> Stores<'a> {
-    pub fn new(cluster: &'a Cluster, level: ClusterLevel, rate_limit: Option<u64>) -> Stores<'a> {
+    pub fn new(cluster: &'a Cluster, rate_limit: Option<u64>) -> Stores<'a> {
         Stores {
             cluster,
-            is_supported: level >= ClusterLevel::V0_6,
             rate_limit,
             turn: Cell::new(0),
             downloads: Semaphore::new(Local.concurrency()),
@@ -96,27 +92,25 @@ impl Verifier for Stores<'_> {
     }
 
     async fn verify(&self, directory: &Directory, file: &DataFile, contents: Contents) -> Result<()> {
-        if self.is_supported {
-            let request = CheckFileRequest {
-                storage: directory.location.to_wire(),
-                file: Some(file.clone()),
-                contents: Some(contents.clone()),
-                rate_limit: self.rate_limit,
-            };
-            let check = async |channel| BackupStoreClient::new(channel).check_file(request.clone()).await;
-            let on_store = async |store| self.cluster.call_store(store, &check).await.map(drop);
-            match self
-                .cluster
-                .call_any_store(self.turn.replace(self.turn.get() + 1), on_store)
-                .await
-            {
-                // The store may only lack a mount or a permission. A backup is deleted as damaged only if this process agrees.
-                Err(Error::Rpc {
-                    code: Code::FailedPrecondition,
-                    ..
-                }) => {}
-                checked => return checked,
-            }
+        let request = CheckFileRequest {
+            storage: directory.location.to_wire(),
+            file: Some(file.clone()),
+            contents: Some(contents.clone()),
+            rate_limit: self.rate_limit,
+        };
+        let check = async |channel| BackupStoreClient::new(channel).check_file(request.clone()).await;
+        let on_store = async |store| self.cluster.call_store(store, &check).await.map(drop);
+        match self
+            .cluster
+            .call_any_store(self.turn.replace(self.turn.get() + 1), on_store)
+            .await
+        {
+            // The store may only lack a mount or a permission. A backup is deleted as damaged only if this process agrees.
+            Err(Error::Rpc {
+                code: Code::FailedPrecondition,
+                ..
+            }) => {}
+            checked => return checked,
         }
         let _permit = self.downloads.acquire().await;
         Local.verify(directory, file, contents).await

@@ -79,7 +79,7 @@ pub(super) async fn record(
 
 /// Also reports the first difference.
 async fn at_point(route: &Route, state: &StandbyCheckpoint, notify: Notify<'_>) -> Result<Comparison> {
-    let origin = Origin::new(&route.from, &route.range).await?;
+    let origin = Origin::new(&route.from, &route.range);
     let read_ts = if route.from.is_txn() {
         Ts(state.source_ts)
     } else {

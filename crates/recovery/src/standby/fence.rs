@@ -13,7 +13,7 @@ use crate::{Connections, breaks};
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Fence {
     Held,
-    /// The target's cluster level is too low.
+    /// The target is TiKV.
     Unsupported,
     /// The follower lacks the admin role.
     Denied,
@@ -26,22 +26,21 @@ pub(super) async fn new_owner(connections: &Connections, lease: &Lease<'_>) -> b
     Ok(owner)
 }
 
-/// Makes `to` the only client that can write the keys. Returns false, and leaves no fence, if the cluster does not support that.
-pub(super) async fn take(connections: &Connections, to: &Dataset, span: &Span, lease: &Lease<'_>) -> backup::Result<bool> {
-    let (owner, spans) = (new_owner(connections, lease).await?, std::slice::from_ref(span));
-    let is_fenced = breaks::fence(connections, spans, owner).await?;
-    to.set_fence_token(if is_fenced { owner } else { Ts(0) });
-    if !is_fenced {
-        breaks::unfence(connections, spans, owner).await?;
-    }
-    Ok(is_fenced)
+/// Makes `to` the only client that can write the keys.
+pub(super) async fn take(connections: &Connections, to: &Dataset, span: &Span, lease: &Lease<'_>) -> backup::Result<()> {
+    let owner = new_owner(connections, lease).await?;
+    breaks::fence(connections, std::slice::from_ref(span), owner).await?;
+    to.set_fence_token(owner);
+    Ok(())
 }
 
 /// Like [`take`]. Without the admin role, uses the fence that an earlier follower has left.
 pub(super) async fn take_or_share(connections: &Connections, to: &Dataset, span: &Span, lease: &Lease<'_>) -> Result<Fence> {
+    if connections.pd().is_tikv() {
+        return Ok(Fence::Unsupported);
+    }
     match take(connections, to, span, lease).await {
-        Ok(true) => return Ok(Fence::Held),
-        Ok(false) => return Ok(Fence::Unsupported),
+        Ok(()) => return Ok(Fence::Held),
         Err(backup::Error::Rpc {
             code: Code::PermissionDenied,
             ..

@@ -42,7 +42,7 @@ use crate::follower::{RESTART_PAUSE, Stop};
 use crate::lease::Lease;
 use crate::transfer::cuts::Cuts;
 use crate::transfer::origin::{Origin, Snapshot, Survey};
-use crate::transfer::{Comparison, Context, Dataset, Error, Notice, Notify, Result, TtlPolicy, api_version};
+use crate::transfer::{Comparison, Context, Dataset, Error, Notice, Notify, Result, TtlPolicy};
 use crate::{Connections, Selection, Site};
 
 /// How long the source keeps the changes for a follower that has stopped.
@@ -156,8 +156,8 @@ impl Follower<'_> {
         } = *self;
         let routes = &Box::pin(options.scope.connect(self.source, self.target)).await?;
         let route = &routes[0];
-        let is_ferrite = api_version(route.from.pd()).await?.is_some();
-        if !is_ferrite {
+        let is_tikv = route.from.pd().is_tikv();
+        if is_tikv {
             if !route.from.is_txn() {
                 return Err(Error::RawTikvSource);
             }
@@ -183,7 +183,7 @@ impl Follower<'_> {
             Ok(Stopped {
                 standby: route.standby(state),
                 is_caught_up,
-                needs_verification: is_caught_up && !is_ferrite,
+                needs_verification: is_caught_up && is_tikv,
             })
         });
         join_all(sessions).await.into_iter().collect()
@@ -214,7 +214,7 @@ impl Follower<'_> {
 /// A switchover can end one route, and be given up before it ends the other. No supervisor would restart a process that still
 /// runs, so the first route resumes by itself.
 async fn follow_route(group: &Group<'_>, route: &Route) -> Result<(StandbyCheckpoint, bool)> {
-    let (origin, mut following) = (Origin::new(&route.from, &route.range).await?, group.following.subscribe());
+    let (origin, mut following) = (Origin::new(&route.from, &route.range), group.following.subscribe());
     loop {
         let (state, is_caught_up) = Box::pin(hold_lease(group, route, &origin)).await?;
         group.following.send_modify(|count| *count -= 1);

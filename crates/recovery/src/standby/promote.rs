@@ -158,9 +158,10 @@ pub(super) async fn select(cluster: &Cluster, ids: &[String], keyspace: Option<u
 
 /// Removes the schedules that would start the followers again.
 pub(super) async fn end_schedules(target: &Site, standbys: &[Standby], notify: Notify<'_>) -> Result<()> {
-    let Some(link) = Link::connect_if_supported(target).await?.filter(|_| !standbys.is_empty()) else {
+    if standbys.is_empty() {
         return Ok(());
-    };
+    }
+    let link = Link::connect(target).await?;
     let (backups, _) = link.list().await?;
     for schedule in backups.schedules.iter().filter(|schedule| schedule.spec().is_standby) {
         let name = schedule.name.clone();
@@ -222,21 +223,20 @@ async fn promote_with_lease(
     let (recorded, mut undone) = (promoted_at(&history, &state), 0);
     // Once the point has moved past the break, an earlier run may have lifted the fence.
     if recorded.is_none_or(|ts| ts > Ts(state.target_ts)) {
-        let is_fenced = fence::take(cluster, target, span, lease).await?;
+        fence::take(cluster, target, span, lease).await?;
         if recorded.is_none() {
             undone = Box::pin(undo::run(target, range, Ts(state.target_ts), lease)).await?;
         }
         let was_killed = predecessors.iter().any(|job| job.kind == STANDBY && job.ended_ms == 0);
-        if is_fenced && was_killed && history.fences.is_empty() && !target.is_txn() {
+        if was_killed && history.fences.is_empty() && !target.is_txn() {
             runtime::sleep(LATE_WRITES_GRACE).await;
         }
         let owner = fence::new_owner(cluster, lease).await?;
-        if breaks::record(cluster, spans, Cause::Promotion, owner).await? {
-            // The keys have the same values at this time, at which a comparison can still read them.
-            state.target_ts = cluster.pd().timestamp().await?.0;
-            lease.set_checkpoint(state.encode_to_vec().into());
-            lease.save().await?;
-        }
+        breaks::record(cluster, spans, Cause::Promotion, owner).await?;
+        // The keys have the same values at this time, at which a comparison can still read them.
+        state.target_ts = cluster.pd().timestamp().await?.0;
+        lease.set_checkpoint(state.encode_to_vec().into());
+        lease.save().await?;
     }
     breaks::unfence(cluster, spans, fence::new_owner(cluster, lease).await?).await?;
     remove_keyspaces(cluster, &state.removed_keyspaces).await?;
@@ -245,7 +245,7 @@ async fn promote_with_lease(
 
 /// Removes those of the source's removed keyspaces that the follower has archived. `ids` ascend.
 async fn remove_keyspaces(cluster: &Cluster, ids: &[u32]) -> backup::Result<()> {
-    let mut keyspaces = Tenants::read(cluster).await?.unwrap_or_default().keyspaces;
+    let mut keyspaces = Tenants::read(cluster).await?.keyspaces;
     keyspaces.retain(|keyspace| keyspace.state() == KeyspaceState::Archived && ids.binary_search(&keyspace.id).is_ok());
     let removals = stream::iter(keyspaces).map(async |archived| {
         let (keyspace, state) = (archived.id, KeyspaceState::Tombstone.into());

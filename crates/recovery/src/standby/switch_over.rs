@@ -16,7 +16,7 @@ use std::time::Duration;
 use backup::retry::{Limit, Retry};
 use backup::{Coverage, Progress};
 use base::log::chain;
-use base::{ClusterLevel, Ts, runtime};
+use base::{Ts, runtime};
 use client::KeyRange;
 use futures::future::join_all;
 use pd::role::{Entry, Role, Roles};
@@ -164,10 +164,6 @@ impl Session<'_> {
     }
 
     async fn prepare(&self, standbys: &[Standby]) -> Result<Vec<Part>> {
-        self.source
-            .level()
-            .await?
-            .require(ClusterLevel::V0_5, "the source of a switchover")?;
         // Only an admin may read these. A missing role must show before the source is fenced.
         futures::try_join!(Tenants::read(&self.source), Tenants::read(&self.target))?;
         let (now, mut parts) = (self.source.timestamp().await?, Vec::new());
@@ -203,7 +199,7 @@ impl Session<'_> {
             link: StandbyLink { endpoints, ..link },
             id: state.id.clone(),
             span: span.clone(),
-            origin: Origin::new(&from, &keys.range).await?,
+            origin: Origin::new(&from, &keys.range),
             from,
             range: keys.range,
         })
@@ -280,9 +276,7 @@ impl Session<'_> {
         }
         part.begin(lease, true).await?;
         let owner = fence::new_owner(&self.source, lease).await?;
-        if !breaks::fence(&self.source, &[part.source_span()], owner).await? {
-            return Err(Error::CannotFence);
-        }
+        breaks::fence(&self.source, &[part.source_span()], owner).await?;
         if let Client::Txn(client) = &part.from.client {
             client
                 .resolve_locks(part.range.clone(), self.source.timestamp().await?)

@@ -4,7 +4,6 @@
 //! with their number, and all have the same recovery point. The stores exempt these requests from states and quotas.
 
 use backup::Coverage;
-use base::ClusterLevel;
 use client::{Api, KeyRange};
 use storage::ApiVersion;
 
@@ -27,14 +26,6 @@ pub(super) async fn connect(source_site: &Site, target_site: &Site) -> Result<Ve
         return Err(Error::OtherApi { api: api.name() });
     }
     if api == ApiVersion::V2 {
-        source
-            .level()
-            .await?
-            .require(ClusterLevel::V0_5, "the source of a standby of all keyspaces")?;
-        target
-            .level()
-            .await?
-            .require(ClusterLevel::V0_5, "a standby of all keyspaces")?;
         check_no_other_keys(&source).await?;
     }
     for is_txn in [true, false].into_iter().filter(|is_txn| !is_txn || api != ApiVersion::V1Ttl) {

@@ -29,7 +29,7 @@ pub(crate) async fn check_source(source: &Source<'_>, to: &Dataset, range: &KeyR
     if source.reads_ttl && to.supports_ttl().await? == Some(false) {
         return Err(Error::NoRawTtl);
     }
-    if to.is_txn() && source.cluster.supports_txn_ttl().await? && !to.supports_txn_ttl().await? {
+    if to.is_txn() && to.pd().is_tikv() && !source.cluster.pd().is_tikv() {
         let mut records = source.scan(range.clone());
         while let Some(record) = records.try_next().await.context("read the source")? {
             if record.expires_at.is_some() {

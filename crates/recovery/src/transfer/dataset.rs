@@ -3,8 +3,8 @@
 use std::cell::Cell;
 use std::time::Duration;
 
+use base::Ts;
 use base::expiry::ExpiryClock;
-use base::{ClusterLevel, Ts};
 use bytes::Bytes;
 use client::{Api, ClientOptions, Keyspace, Pd, RawClient, TxnClient};
 use storage::ApiVersion;
@@ -127,11 +127,6 @@ impl Dataset {
 
     pub async fn expiry_clock(&self) -> Result<ExpiryClock, client::Error> {
         Ok(ExpiryClock::new(&self.pd().clock_map().await?))
-    }
-
-    /// Returns whether transactional keys can have a TTL.
-    pub async fn supports_txn_ttl(&self) -> Result<bool, client::Error> {
-        Ok(self.pd().cluster_level().await? >= ClusterLevel::V0_4)
     }
 
     /// Returns whether this is raw data that can have a TTL, or `None` if that is unknown.

@@ -5,7 +5,6 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use backup::Coverage;
-use base::level::LevelError;
 use base::log::chain;
 use bytes::Bytes;
 use client::{AbortKind, WatchError};
@@ -35,8 +34,6 @@ pub enum Error {
     Feed(#[from] WatchError),
     #[error(transparent)]
     Job(#[from] backup::Error),
-    #[error(transparent)]
-    Level(#[from] LevelError),
     #[error(transparent)]
     Schedule(#[from] schedules::Error),
     #[error(transparent)]
@@ -93,7 +90,7 @@ pub enum Error {
     NoSourceKeyspace,
     #[error("the source supports TTLs, but the target does not: create it with --api-version v1ttl or v2, or pass `--ttl drop`")]
     NoRawTtl,
-    #[error("key {key} has a TTL, which requires cluster level 4 in the target: run `ferrite ctl upgrade finish` there")]
+    #[error("key {key} has a TTL, which TiKV cannot store on a transactional key: select other keys, or a Ferrite target")]
     NoTxnTtl { key: String },
     #[error("the source has no data in this range: check --txn, --from-keyspace and the key range, or pass --allow-empty")]
     EmptySource,
@@ -205,8 +202,6 @@ pub enum Error {
     StandbyEnded,
     #[error("the source's job was removed, so it accepts writes again")]
     SourceReopened,
-    #[error("a store of the source cannot fence keys")]
-    CannotFence,
     #[error("the standby of {keys} has not caught up within {wait:?}; check `ferrite ctl standby status`")]
     NotCaughtUp { keys: Coverage, wait: Duration },
     #[error("{kind} job {id} holds some of the keys in the source; finish or remove it there")]
@@ -228,8 +223,15 @@ impl<T, E: Into<Error>> Context<T> for Result<T, E> {
 }
 
 impl Error {
+    /// Explains a failure to connect to the source. One that is too old has been reached.
     pub fn unreachable_source(error: impl Into<backup::Error>) -> Error {
-        Error::UnreachableSource(error.into())
+        match error.into() {
+            backup::Error::Client(error) if error.code() == AbortKind::LevelTooLow => Error::Step {
+                context: "cannot use the source",
+                source: Box::new(error.into()),
+            },
+            error => Error::UnreachableSource(error),
+        }
     }
 
     /// Returns the error without the layers that only say where it occurred.

@@ -26,7 +26,7 @@ pub async fn export(
     notify: Notify<'_>,
     mut write: impl AsyncFnMut(&[Record]) -> io::Result<()>,
 ) -> Result<(Totals, Option<Ts>)> {
-    let origin = Origin::new(from, range).await?;
+    let origin = Origin::new(from, range);
     let mut source = Source::new(from, ttl).await?;
     let was_complete = warn_if_incomplete(&origin, notify).await?;
     let (mut is_retry, has_written) = (false, Cell::new(false));
@@ -48,7 +48,7 @@ pub async fn export(
         .await?;
     if was_complete {
         match origin.check_since(source.ts).await {
-            // The stores reject the reads of a snapshot that has changed, unless they are of release 0.3.0.
+            // The stores reject the reads of a snapshot that has changed.
             Err(error) if from.is_txn() => notify(Notice::ExportIncomplete {
                 error: chain(&error).to_string(),
             }),

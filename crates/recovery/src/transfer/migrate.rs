@@ -100,8 +100,8 @@ impl Migration<'_> {
             notify,
         } = *self;
         let range = &options.range;
-        Origin::new(to, range).await?.check_no_open_restore().await?;
-        let origin = Origin::new(from, range).await?;
+        Origin::new(to, range).check_no_open_restore().await?;
+        let origin = Origin::new(from, range);
         let mut source = Source::new(from, options.ttl).await?;
         source.ts = origin.snapshot().await?.ts;
         let (mut checkpoint, resumed) = self.start_or_resume(&source).await?;

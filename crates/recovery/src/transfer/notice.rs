@@ -41,7 +41,6 @@ pub enum Notice {
     Divided { is_txn: bool, parts: usize },
     GrantsSkipped,
     GrantsNotEnforced { warning: String },
-    QuotasIncomplete { warning: String },
 
     // Promotions and switchovers.
     NotCounted { error: String },
@@ -124,7 +123,7 @@ impl fmt::Display for Notice {
                 "warning: the standby gets no grants, quotas or revoked certificates, because that requires the admin role \
                  in both clusters"
             ),
-            Notice::GrantsNotEnforced { warning } | Notice::QuotasIncomplete { warning } => write!(f, "warning: {warning}"),
+            Notice::GrantsNotEnforced { warning } => write!(f, "warning: {warning}"),
             Notice::NotCounted { error } => write!(f, "warning: {error}"),
             Notice::SourceGcHeld { name } => write!(
                 f,

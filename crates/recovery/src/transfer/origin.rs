@@ -1,8 +1,8 @@
 //! [`Origin`]: decides which state of a range is safe to copy.
 //!
 //! Some states are readable, but no application has produced them: those during a restore, and those of a standby between its
-//! recovery points. PD's job records show both at every cluster level. The stores' breaks and fences show them even if PD was
-//! lost, but listing those asks every region.
+//! recovery points. PD's job records show both. The stores' breaks and fences show them even if PD was lost, but
+//! listing those asks every region.
 //!
 //! A copy of all keyspaces does not wait for a job on one of them. It takes that keyspace as it is, and knows it to be incomplete.
 
@@ -19,7 +19,7 @@ use tonic::Code;
 
 use super::damage::{checked_ts, find_damage};
 use super::standby_job::{checkpoint_of, is_standby, latest_checkpoint};
-use super::{Dataset, Error, Result, Unready, api_version};
+use super::{Dataset, Error, Result, Unready};
 use crate::breaks::{self, Break, Cause, History};
 use crate::{Connections, Selection};
 
@@ -27,7 +27,6 @@ use crate::{Connections, Selection};
 pub(crate) struct Origin {
     connections: Connections,
     span: Span,
-    is_ferrite: bool,
     has_all_keyspaces: bool,
 }
 
@@ -55,23 +54,18 @@ pub(crate) struct Snapshot {
 }
 
 impl Origin {
-    pub async fn new(cluster: &Dataset, range: &KeyRange) -> Result<Origin> {
-        Ok(Origin {
+    pub fn new(cluster: &Dataset, range: &KeyRange) -> Origin {
+        Origin {
             connections: Connections::new(cluster.pd()),
             span: Selection::client_span(cluster.keyspace_id, range, cluster.is_txn()),
-            is_ferrite: api_version(cluster.pd()).await?.is_some(),
             has_all_keyspaces: cluster.has_all_keyspaces,
-        })
-    }
-
-    pub fn is_ferrite(&self) -> bool {
-        self.is_ferrite
+        }
     }
 
     /// Costs one request to PD.
     pub async fn survey(&self) -> Result<Survey> {
         let mut records = Vec::new();
-        if self.is_ferrite {
+        if !self.connections.pd().is_tikv() {
             let range = async |channel| KvClient::new(channel).range(Jobs::request()).await;
             records = or_empty(self.connections.call_pd(range).await)?.kvs;
         }
@@ -120,9 +114,6 @@ impl Origin {
     }
 
     async fn history(&self) -> Result<History> {
-        if !self.is_ferrite {
-            return Ok(History::default());
-        }
         or_empty(breaks::list(&self.connections, std::slice::from_ref(&self.span)).await)
     }
 }
@@ -259,7 +250,7 @@ fn check_history(history: &History, since: Ts) -> Result<(), Unready> {
 fn or_empty<T: Default>(response: backup::Result<T>) -> Result<T> {
     match response {
         Err(backup::Error::Rpc {
-            code: Code::PermissionDenied | Code::Unimplemented,
+            code: Code::PermissionDenied,
             ..
         }) => Ok(T::default()),
         other => Ok(other?),

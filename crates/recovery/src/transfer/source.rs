@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use backup::Progress;
-use base::{ClusterLevel, Ts, WallTime};
+use base::{Ts, WallTime};
 use bytes::Bytes;
 use client::{KeyRange, ScanOptions, Ttl};
 use futures::stream::BoxStream;
@@ -13,7 +13,7 @@ use super::cuts::Cuts;
 use super::{Chunk, Client, Context, Dataset, Error, Notice, Notify, Record, Result, Totals};
 use crate::gc_hold::{GcHold, is_denial};
 
-/// TiKV's raw scans, and those below cluster level 6, return no TTLs. Each key then takes one more request.
+/// TiKV's raw scans return no TTLs. Each key then takes one more request.
 const TTL_REQUESTS_IN_FLIGHT: usize = 256;
 
 /// Whether to read the TTL of each raw key.
@@ -111,7 +111,7 @@ impl Source<'_> {
             None => None,
         };
         let (pairs, lacks_ttls) = match &self.cluster.client {
-            Client::Raw(client) if self.reads_ttl && self.cluster.pd().cluster_level().await? >= ClusterLevel::V0_6 => {
+            Client::Raw(client) if self.reads_ttl && !self.cluster.pd().is_tikv() => {
                 let pairs = client.scan_with_ttls(range);
                 (
                     pairs

@@ -3,13 +3,12 @@
 use std::time::Duration;
 
 use proto::ferrite_rescue::rescue_client::RescueClient;
-use proto::ferrite_rescue::{GoOnAllRequest, GoOnRequest, GoOnStep, ResolveForkRequest};
+use proto::ferrite_rescue::{GoOnAllRequest, GoOnStep, ResolveForkRequest};
 use raftstore::unsafe_recovery::{RecoveryStep, STEPS_MAX, Step};
 use tls::Channel;
-use tonic::Code;
 
+use super::Result;
 use super::calls::within;
-use super::{Error, Result};
 
 /// A batch waits for PD, for a sync, and for its regions.
 const TIMEOUT: Duration = Duration::from_secs(120);
@@ -64,27 +63,7 @@ impl Survivor<'_> {
             steps: steps.to_vec(),
             ..self.common.clone()
         };
-        match within(TIMEOUT, self.link.go_on_all(request)).await {
-            Err(Error::Rpc(status)) if status.code() == Code::Unimplemented => self.go_on_singly(steps).await,
-            answer => Ok(answer?.refused),
-        }
-    }
-
-    /// For stores of release 0.5.0.
-    async fn go_on_singly(&mut self, steps: &[GoOnStep]) -> Result<Vec<String>> {
-        let mut refusals = Vec::new();
-        for step in steps {
-            let request = GoOnRequest {
-                cluster_id: self.common.cluster_id,
-                region_id: step.region_id,
-                lost_stores: self.common.lost_stores.clone(),
-                above: step.above,
-                rolls_back: step.rolls_back,
-                quarantines: self.common.quarantines.clone(),
-            };
-            refusals.push(within(TIMEOUT, self.link.go_on(request)).await?.refused);
-        }
-        Ok(refusals)
+        Ok(within(TIMEOUT, self.link.go_on_all(request)).await?.refused)
     }
 
     async fn resolve_fork(&mut self, region_id: u64, discards: bool) -> Result<Outcome> {

@@ -34,7 +34,7 @@ async fn no_client_connects_to_a_cluster_below_the_floor() {
             client::open(&endpoints[0]).await.err(),
         ] {
             let error = error.expect("the cluster is too old");
-            assert!(error.to_string().ends_with(&text), "{error}");
+            assert_eq!(error.to_string(), text);
             assert_eq!((error.code(), error.hint()), (ErrorCode::LevelTooLow, Hint::Refused));
         }
         assert_eq!(fake.requests.load(Ordering::SeqCst), 0);

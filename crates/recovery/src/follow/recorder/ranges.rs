@@ -9,7 +9,7 @@
 //! | A disabled raw feed | The end of the track | The time at which the follower resumes |
 //!
 //! A gap of transactional keys ends at the time of the copy, and one of raw keys when the copy has finished. A segment has the
-//! copies of all its events, so a crash cannot lose one. Release 0.3.0 understands all of this, except for the causes.
+//! copies of all its events, so a crash cannot lose one.
 
 use backup::log::name;
 use backup::{Error, Result, span};

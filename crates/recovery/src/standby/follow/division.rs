@@ -3,7 +3,7 @@
 use std::convert::Infallible;
 use std::time::Duration;
 
-use base::{ClusterLevel, Timings, runtime};
+use base::{Timings, runtime};
 
 use super::Session;
 use super::board::Board;
@@ -99,13 +99,11 @@ impl Session<'_> {
     }
 
     async fn count_regions(&self, crew: &Crew) -> Result<()> {
-        if self.connections.level().await? >= ClusterLevel::V0_6 {
-            let cuts = Cuts::read(&self.route.from, &self.route.range).await?;
-            let is_test = runtime::is_simulated() || self.connections.timings() == Timings::SHORT;
-            let parts = cuts.regions().div_ceil(if is_test { 1 } else { REGIONS_PER_PART });
-            self.cuts.replace(Some(cuts));
-            self.request_parts(crew, parts);
-        }
+        let cuts = Cuts::read(&self.route.from, &self.route.range).await?;
+        let is_test = runtime::is_simulated() || self.connections.timings() == Timings::SHORT;
+        let parts = cuts.regions().div_ceil(if is_test { 1 } else { REGIONS_PER_PART });
+        self.cuts.replace(Some(cuts));
+        self.request_parts(crew, parts);
         Ok(())
     }
 

@@ -44,7 +44,7 @@ impl Helper<'_> {
     }
 
     async fn serve(&self, route: &Route) -> Result<Infallible> {
-        let (board, origin) = (Board(&route.to), Origin::new(&route.from, &route.range).await?);
+        let (board, origin) = (Board(&route.to), Origin::new(&route.from, &route.range));
         // Failing before the first report spares the follower a division.
         if let Some(state) = latest_checkpoint(&begun_jobs(&route.to.connections).await?.running, &route.span) {
             check_source(route, state.source_cluster_id)?;

@@ -98,7 +98,7 @@ pub(super) trait Host {
     async fn earliest_after(&self, copied: Option<Snapshot>) -> Result<Ts> {
         match copied.filter(|snapshot| snapshot.is_recovery_point) {
             Some(snapshot) => Ok(snapshot.ts),
-            // A raw scan, or a store of release 0.3.0, may have returned later data.
+            // A raw scan, or a store of TiKV, may have returned later data.
             None => Ok(self.route().from.pd().timestamp().await?),
         }
     }

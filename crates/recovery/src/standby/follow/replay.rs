@@ -1,7 +1,7 @@
 //! Applies the source's feed, and decides which of the resulting states are recovery points.
 //!
 //! Each round takes some batches of the feed, and only then reads the source's jobs. So the follower knows every restore and
-//! standby that had begun by the time of those changes, also if the source's cluster level records no breaks.
+//! standby that had begun by the time of those changes, also one that has not opened its break yet.
 //!
 //! No point lies within a restore. If the source is a transactional standby, the changes after its recovery point wait, so that
 //! both have the same points.

@@ -35,7 +35,7 @@ impl Group<'_> {
             if !self.options.overwrite {
                 // Otherwise the error would advise overwriting a primary with its own standby.
                 if !injected_bugs::on(Bug::SwapIsNotNoticed) {
-                    let survey = Origin::new(&route.from, &route.range).await?.survey().await?;
+                    let survey = Origin::new(&route.from, &route.range).survey().await?;
                     lineage::upstream_of(route, survey.begun.iter().chain(&survey.confined))?;
                 }
                 losses
@@ -86,7 +86,7 @@ impl Session<'_> {
     async fn create(&self, successor: Option<StandbyCheckpoint>) -> Result<()> {
         let Group { options, notify, .. } = *self.group;
         let Route { from, to, range, .. } = self.route;
-        Origin::new(to, range).await?.check_no_open_restore().await?;
+        Origin::new(to, range).check_no_open_restore().await?;
         let (mut source, now) = (Source::new(from, options.ttl).await?, to.pd().timestamp().await?);
         self.update(|state| {
             *state = StandbyCheckpoint {
@@ -157,10 +157,7 @@ async fn successor(route: &Route, jobs: &[Job]) -> Result<Option<StandbyCheckpoi
     let Some(job) = jobs.iter().find(is_own) else {
         return Ok(None);
     };
-    let (id, survey) = (
-        checkpoint_of(job).id,
-        Origin::new(&route.from, &route.range).await?.survey().await?,
-    );
+    let (id, survey) = (checkpoint_of(job).id, Origin::new(&route.from, &route.range).survey().await?);
     Ok(survey
         .promotions()
         .find(|promoted| promoted.id == id && promoted.source_ts >= job.snapshot_ts))

@@ -46,12 +46,6 @@ impl Session<'_> {
             if let Err(error) = self.check_target().await {
                 return error;
             }
-            // The upgrade may have been finished.
-            if self.fence.get() == Some(Fence::Unsupported)
-                && let Err(error) = self.take_fence().await
-            {
-                return error;
-            }
             pause = (runtime::now().since(started) * CHECK_PAUSE_FACTOR).clamp(CHECK_PAUSE_MIN, CHECK_PAUSE_MAX);
         }
     }
@@ -100,7 +94,7 @@ impl Session<'_> {
                 self.notify(Notice::Fenced);
                 return Ok(());
             }
-            (_, Fence::Unsupported) => "upgrade the target, and run `ferrite ctl upgrade finish` there",
+            (_, Fence::Unsupported) => "use a Ferrite cluster as the target",
             (_, Fence::Denied) => "run this command once with the admin role in the target",
         };
         self.notify(Notice::Unfenced { remedy });

@@ -40,17 +40,13 @@ pub(super) struct Copier<'a> {
     source: Connections,
     /// The operator has been warned that the target enforces no grants.
     is_open: bool,
-    /// The same for the quotas that its cluster level cannot store.
-    lacks_level: bool,
     pause: Duration,
 }
 
 /// Fails if the target of a whole cluster cannot take the source's keyspaces, or if the command lacks the admin role.
 pub(super) async fn check_keyspaces(group: &Group<'_>) -> Result<()> {
-    let source = Tenants::read(&Connections::new(group.routes[0].from.pd()))
-        .await?
-        .unwrap_or_default();
-    let target = Tenants::read(group.connections).await?.unwrap_or_default();
+    let source = Tenants::read(&Connections::new(group.routes[0].from.pd())).await?;
+    let target = Tenants::read(group.connections).await?;
     changes::missing_keyspaces(&source.keyspaces, &target.keyspaces).map(drop)
 }
 
@@ -61,13 +57,12 @@ impl Session<'_> {
         if !self.group.is_first(self.route) || tenants_ts.get() == Ts::MAX {
             return Ok(None);
         }
-        if self.origin.is_ferrite() {
+        if !self.route.from.pd().is_tikv() && !self.route.to.pd().is_tikv() {
             let source = Connections::new(self.route.from.pd());
             let mut copier = Copier {
                 session: self,
                 source,
                 is_open: false,
-                lacks_level: false,
                 pause: PAUSE_MIN,
             };
             let Err(error) = copier.copy().await else {
@@ -117,27 +112,25 @@ impl Copier<'_> {
         ) = (self.session, self.source.timestamp().await?);
         // In this order, the follower of the other kind of data cannot have made the target newer than what is read of the source.
         let started = runtime::now();
-        let both = Tenants::read(connections).await?.zip(Tenants::read(&self.source).await?);
+        let (target, source) = (Tenants::read(connections).await?, Tenants::read(&self.source).await?);
         self.pause = (runtime::now().since(started) * PAUSE_FACTOR).clamp(PAUSE_MIN, PAUSE_MAX);
-        if let Some((target, source)) = both {
-            // These come first, because the source may have renewed a grant after it revoked a certificate of that name.
-            let revocations = proto::revocation::missing(&target.policy.revocations, &source.policy.revocations);
-            if !revocations.is_empty() && !injected_bugs::on(Bug::StandbyForgetsRevocations) {
-                self.session.lease.check().await?;
-                Box::pin(crate::access::copy(connections, &revocations)).await?;
-            }
-            if route.to.has_all_keyspaces {
-                Box::pin(self.copy_keyspaces(&source, &target)).await?;
-            }
-            // The removal of a keyspace that has moved away drops its grants, which its new home still needs.
-            let own = source
-                .keyspaces
-                .iter()
-                .find(|keyspace| Some(keyspace.id) == route.from.keyspace_id);
-            if !group.options.skip_grants && own.is_none_or(|keyspace| keyspace.state() != KeyspaceState::Tombstone) {
-                let copied = Box::pin(self.copy_policy(&source, &target)).await;
-                copied.context("cannot copy the grants and quotas, which --skip-grants leaves out")?;
-            }
+        // These come first, because the source may have renewed a grant after it revoked a certificate of that name.
+        let revocations = proto::revocation::missing(&target.policy.revocations, &source.policy.revocations);
+        if !revocations.is_empty() && !injected_bugs::on(Bug::StandbyForgetsRevocations) {
+            self.session.lease.check().await?;
+            Box::pin(crate::access::copy(connections, &revocations)).await?;
+        }
+        if route.to.has_all_keyspaces {
+            Box::pin(self.copy_keyspaces(&source, &target)).await?;
+        }
+        // The removal of a keyspace that has moved away drops its grants, which its new home still needs.
+        let own = source
+            .keyspaces
+            .iter()
+            .find(|keyspace| Some(keyspace.id) == route.from.keyspace_id);
+        if !group.options.skip_grants && own.is_none_or(|keyspace| keyspace.state() != KeyspaceState::Tombstone) {
+            let copied = Box::pin(self.copy_policy(&source, &target)).await;
+            copied.context("cannot copy the grants and quotas, which --skip-grants leaves out")?;
         }
         group.tenants_ts.set(now);
         Ok(())
@@ -189,11 +182,6 @@ impl Copier<'_> {
         ) = (self.session, self.translate(&source.policy, target));
         if !self.copy_enforcement(source.policy.enforcement(), target).await? {
             wanted.grants.clear();
-        }
-        if let Some(warning) = tenants::fit_to_level(self.session.connections, &mut wanted).await?
-            && !std::mem::replace(&mut self.lacks_level, true)
-        {
-            self.session.notify(Notice::QuotasIncomplete { warning });
         }
         let mut current = target.policy.clone();
         if state.borrow().source_ts > 0 {

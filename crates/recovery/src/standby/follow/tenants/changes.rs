@@ -75,14 +75,13 @@ pub fn of_policy(wanted: &Policy, carried: &Policy, current: &Policy) -> Vec<Kin
     let [wanted, carried, current] = [wanted, carried, current].map(quotas);
     for &keyspace in BTreeSet::from_iter(wanted.keys().chain(carried.keys())) {
         if wanted.get(&keyspace) != current.get(&keyspace) {
-            let [quota, old] = [&wanted, &current].map(|quotas| quotas.get(&keyspace).copied().unwrap_or_default());
+            let quota = wanted.get(&keyspace).copied().unwrap_or_default();
             changes.push(Kind::SetQuota(SetQuota {
                 keyspace,
                 space_bytes: Some(quota.space_bytes),
                 requests_per_second: Some(quota.requests_per_second),
-                // Below cluster level 6, these never differ, and must not be sent.
-                gc_life_time_ms: (quota.gc_life_time_ms != old.gc_life_time_ms).then_some(quota.gc_life_time_ms),
-                priority: (quota.priority != old.priority).then_some(quota.priority),
+                gc_life_time_ms: Some(quota.gc_life_time_ms),
+                priority: Some(quota.priority),
             }));
         }
     }

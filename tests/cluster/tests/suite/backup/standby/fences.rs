@@ -1,7 +1,6 @@
 //! The write fence of a standby, from the follower's start to the promotion.
 
 use client::AbortKind;
-use test_cluster::{Host, Part};
 
 use super::*;
 
@@ -74,27 +73,4 @@ async fn a_fence_without_a_job_is_taken_over_or_lifted_only_on_request() {
     standby.commit(&[("b", Some("3"))]).await;
     assert_eq!(standby.txn_pairs().await, pairs(&[("a", "2"), ("b", "3")]));
     must_fail(&target, &migrate(&from, &["--txn", "--follow", "--yes"]), 2, "were promoted");
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn a_running_follower_gets_its_fence_when_the_upgrade_is_finished() {
-    let fixtures = test_cluster::releases();
-    let config = fixtures.join("small.toml");
-    let mut target = Cluster::stopped(Host::on_loopback(1), &[Part::Both], &["--config", config.to_str().unwrap()]);
-    let dir = target.nodes[0].data_dir().to_owned();
-    test_cluster::compat::tar("-xzf", "0.3.0", "v1", &dir);
-    target.start_all();
-
-    let source = Cluster::one(&[]);
-    let (primary, standby) = (Clients::of(&source).await, Clients::of(&target).await);
-    let follower = follow_source(&target, &source, &["--txn", "--prefix", "standby/", "--allow-empty"]);
-    must_catch_up(STANDBY, &standby, &primary).await;
-    assert_eq!(rejections(&standby, "standby/early").await, [None, None]);
-    must_succeed(&target, &["upgrade", "finish", "--yes"]);
-    let is_fenced = async || rejections(&standby, "standby/early").await[1] == Some(AbortKind::Fenced);
-    wait_until("the fence", is_fenced).await;
-    primary.commit(&[("standby/new", Some("1"))]).await;
-    must_stop(follower);
-    let now = standby.txn.timestamp().await.unwrap();
-    assert_eq!(standby.txn.snapshot(now).get("standby/new").await.unwrap(), Some(bytes("1")));
 }

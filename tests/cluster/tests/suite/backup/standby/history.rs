@@ -2,12 +2,30 @@
 
 use prost::Message;
 use proto::ferrite_backup::{Job, StandbyCheckpoint};
-use proto::pdpb::PutStoreRequest;
 use proto::pdpb::pd_client::PdClient;
+use proto::pdpb::pd_server::{Pd, PdServer};
+use proto::pdpb::{GetMembersRequest, GetMembersResponse, PutStoreRequest};
 use recovery::breaks::Cause;
 use rustix::process::{Pid, Signal};
+use tonic::transport::server::TcpIncoming;
+use tonic::{Request, Response, Status};
 
 use super::*;
+
+/// An endpoint that names the members of a cluster as TiKV's PD would. Clients then take that cluster for TiKV.
+struct AsTikv(client::Pd);
+
+#[tonic::async_trait]
+impl Pd for AsTikv {
+    async fn get_members(&self, _: Request<GetMembersRequest>) -> Result<Response<GetMembersResponse>, Status> {
+        let members = self.0.members().await;
+        let mut response = members.map_err(|error| Status::unavailable(error.to_string()))?;
+        for member in response.members.iter_mut().chain(&mut response.leader) {
+            member.ferrite_tso_frames = false;
+        }
+        Ok(Response::new(response))
+    }
+}
 
 /// Waits until the followers have stored that they have read the feed up to now, or are waiting. Returns their jobs.
 async fn must_read_feed(standby: &Clients, primary: &Clients) -> Vec<Job> {
@@ -111,7 +129,13 @@ async fn a_follower_of_tikv_compares_the_data_when_it_stops() {
     let put = async |channel| PdClient::new(channel).put_store(request.clone()).await;
     assert_eq!(connections.call_pd(put).await.unwrap().header.unwrap().error, None);
 
-    let mut follower = follow_source(&target, &source, &["--txn"]);
+    let incoming = TcpIncoming::bind(([127, 0, 0, 1], 0).into()).unwrap();
+    let from = incoming.local_addr().unwrap().to_string();
+    let endpoint = PdServer::new(AsTikv(primary.txn.pd().clone()));
+    let endpoint = tokio::spawn(tonic::transport::Server::builder().serve_with_incoming(endpoint, incoming));
+    let follow = || Background::ctl(&target, &migrate(&from, &["--follow", "--txn"]));
+
+    let mut follower = follow();
     must_catch_up(STANDBY, &standby, &primary).await;
     as_follower(&target).await.commit(&[("deleted", Some("kept"))]).await;
     rustix::process::kill_process(Pid::from_child(&follower.0), Signal::TERM).unwrap();
@@ -120,9 +144,10 @@ async fn a_follower_of_tikv_compares_the_data_when_it_stops() {
     assert!(summary["caught_up"] == false && summary["differences"] == 1, "{summary}");
     must_fail(&target, &["promote", "--yes"], 2, "no complete copy");
 
-    let follower = follow_source(&target, &source, &["--txn"]);
+    let follower = follow();
     must_catch_up(STANDBY, &standby, &primary).await;
     assert_eq!(must_stop(follower)["differences"], 0);
+    endpoint.abort();
     drop(source);
     assert_eq!(must_succeed(&target, &["promote", "--yes"])["compared"], true);
     assert_eq!(standby.txn_pairs().await, pairs(&[("a", "1")]));

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 
 use anyhow::{Context, Result, anyhow, ensure};
-use base::{ClusterLevel, Ts, WallTime};
+use base::{Ts, WallTime};
 use bytes::Bytes;
 use client::KeyRange;
 use parking_lot::Mutex;
@@ -99,12 +99,6 @@ impl Term {
         ensure!(sample.ts > latest, "PD issued {} after {latest}", sample.ts);
         self.clock.lock().record(sample);
         Ok(sample.ts)
-    }
-
-    /// Returns false for the binary of an older release, whose expiries are whole seconds.
-    pub fn has_exact_expiries(&self) -> Result<bool> {
-        let level = self.until("PD reports its level", || Ok(wait(self.clients.txn.pd().cluster_level())?))?;
-        Ok(level >= ClusterLevel::V0_5)
     }
 
     /// Notes the end of a step.

@@ -50,7 +50,7 @@ impl Update {
         for (key, value) in values {
             let expires_at = match random.random_range(0..6) {
                 0 if key.starts_with(EXPIRED_ZONE) => Some(EXPIRED),
-                1 if term.has_exact_expiries()? => Some(later),
+                1 => Some(later),
                 0..3 => Some(later.next_multiple_of(1000)),
                 _ => None,
             };

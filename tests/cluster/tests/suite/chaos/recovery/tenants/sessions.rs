@@ -35,7 +35,6 @@ const CART_TTL_MS_MIN: u64 = 3_000;
 /// How a transactional key gets its expiry.
 #[derive(Clone, Copy, Debug)]
 enum Form {
-    /// The only one that an older release has.
     UntilSecond,
     Until,
     Batch,
@@ -161,8 +160,7 @@ impl World {
 }
 
 fn put(term: &Term, kind: Kind, key: &str, ttl_ms: u64, random: &mut StdRng) -> Result<Expiry> {
-    let forms = if term.has_exact_expiries()? { FORMS.len() } else { 1 };
-    let (form, earliest, mut attempts) = (FORMS[random.random_range(0..forms)], WallTime::now().0 + ttl_ms, 0);
+    let (form, earliest, mut attempts) = (FORMS[random.random_range(0..FORMS.len())], WallTime::now().0 + ttl_ms, 0);
     let exact = term.until("a key with a TTL is written", || {
         attempts += 1;
         if kind == Kind::Txn {

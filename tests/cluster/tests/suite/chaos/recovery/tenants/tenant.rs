@@ -149,7 +149,7 @@ impl Tenant {
 }
 
 pub fn describe(site: &Site) -> Result<Tenants> {
-    wait(Tenants::read(&Connections::new(site.clients.txn.pd())))?.context("PD has no tenants")
+    Ok(wait(Tenants::read(&Connections::new(site.clients.txn.pd())))?)
 }
 
 pub fn keyspace_id(site: &Site, name: &str) -> Result<u32> {
