@@ -31,6 +31,7 @@ pub mod invariants;
 mod local;
 mod location;
 pub mod log;
+pub mod migrate;
 pub mod ownership;
 pub mod policy;
 pub mod prune;

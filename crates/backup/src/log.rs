@@ -193,7 +193,7 @@ impl Log {
         self.tracks.iter().map(of_track).min().flatten().unwrap_or_default()
     }
 
-    /// Returns `None` if their file is damaged, or if only releases before 0.5.0 have written the log.
+    /// Returns `None` if their file is damaged, or if the log is too old to have one.
     pub(crate) async fn tenants(&self) -> Result<Option<LogTenants>> {
         match newest::read(&self.directory, &self.ownership.branch().prefix(TENANTS)).await {
             Err(error) if error.is_bad_backup() => Ok(None),

@@ -13,6 +13,7 @@ use crate::blocking::unblock;
 use crate::data_file::Decoder;
 use crate::directory::Directory;
 use crate::error::Defect;
+use crate::migrate::snapshot_time;
 use crate::sections::{self, Section};
 use crate::summary::{BR_INDEX, MANIFEST, STARTED, Summary, Totals};
 use crate::tikv::TikvBackup;
@@ -29,7 +30,7 @@ pub struct Entry {
     pub directory: Directory,
     /// The manifest without its pieces and sections. An incomplete backup has one too, and a finished one in TiKV's format has none.
     pub header: Option<Manifest>,
-    /// Other backups may be below this one. Release 0.5.0 could write a backup into the directory of a schedule.
+    /// Other backups may be below this one. See [`migrate`](crate::migrate).
     pub(crate) may_have_directories: bool,
     /// `broken` then shows a missing data file only after [`Entry::check_sections`].
     pub(crate) has_sections: bool,
@@ -39,20 +40,6 @@ pub struct Backup {
     pub directory: Directory,
     pub manifest: Manifest,
     pub manifest_file: DataFile,
-}
-
-/// Releases before 0.4.0 record only the timestamp.
-pub fn snapshot_time(manifest: &Manifest) -> WallTime {
-    match manifest.snapshot_time_ms {
-        0 => WallTime(Ts(manifest.snapshot_ts).physical_ms()),
-        time_ms => WallTime(time_ms),
-    }
-}
-
-/// Returns the highest timestamp at which a backup has read. Release 0.5.0 could take a standby's point from after its snapshot.
-pub fn newest_ts(manifest: &Manifest) -> Ts {
-    let points = manifest.standby_points.iter().map(|point| point.ts);
-    Ts(points.fold(manifest.snapshot_ts, u64::max))
 }
 
 /// The encoding of the backup's keys, which is the same in API V1 with and without TTL.

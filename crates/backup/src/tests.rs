@@ -1,7 +1,7 @@
 //! Enforces the order of the modules.
 
 /// A top-level module may use itself and the layers before its own.
-const LAYERS: [&[&str]; 11] = [
+const LAYERS: [&[&str]; 12] = [
     &[
         "blocking",
         "checksum",
@@ -17,6 +17,7 @@ const LAYERS: [&[&str]; 11] = [
     &["error", "summary"],
     &["envelope", "location", "retry", "selection"],
     &["data_file", "directory"],
+    &["migrate"],
     &["ownership", "sections", "tikv"],
     &["stored"],
     &["log"],

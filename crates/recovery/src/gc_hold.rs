@@ -71,7 +71,7 @@ impl<'a> GcHold<'a> {
             return self.set_in(self.scope, ts, ttl).await;
         };
         self.set_in(own, ts, ttl).await?;
-        // The job may have started before the upgrade.
+        // An earlier run may have held the whole cluster; see `migrate`.
         self.release_in(Scope::Cluster).await
     }
 
@@ -188,7 +188,7 @@ impl<'a> GcHold<'a> {
         let update = |id| pd.update_service_safe_point(&self.name, id, ts, ttl);
         if keyspace_id.is_some() && !pd.is_tikv() {
             let own = update(keyspace_id).await?;
-            // The job may have started before the upgrade.
+            // An earlier run may have held the whole cluster; see `migrate`.
             return match pd.update_service_safe_point(&self.name, None, ts, Duration::ZERO).await {
                 Err(error) if !has_code(&error, Code::PermissionDenied) => Err(error),
                 _ => Ok(own),

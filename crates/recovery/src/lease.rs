@@ -541,10 +541,9 @@ fn conflict(job: &Job, other: &Job) -> bool {
 
 /// Returns true if two continuous backups write to one place, or to one log under two names.
 fn is_same_log(job: &Job, other: &Job) -> bool {
-    if other.log_place == 0 {
-        return job.subject == other.subject;
-    }
-    job.log_place == other.log_place || (!job.log_id.is_empty() && job.log_id == other.log_id)
+    job.log_place == other.log_place
+        || (!job.log_id.is_empty() && job.log_id == other.log_id)
+        || crate::migrate::is_old_follower_of_log(job, other)
 }
 
 pub(crate) fn shorten(error: Option<String>) -> String {

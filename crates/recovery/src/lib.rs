@@ -29,6 +29,7 @@ mod kind;
 mod layout;
 pub mod lease;
 mod metadata;
+pub mod migrate;
 pub mod owner;
 pub mod point_in_time;
 mod pools;

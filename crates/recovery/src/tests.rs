@@ -8,6 +8,7 @@ const LAYERS: [&[&str]; 9] = [
         "follower",
         "gc_hold",
         "injected_bugs",
+        "migrate",
         "point_in_time",
         "tenants",
         "text",

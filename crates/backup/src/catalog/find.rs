@@ -9,7 +9,7 @@ use super::Catalog;
 use super::points::{self, LogEnd, Series};
 use crate::log::{Interval, Log, Target};
 use crate::ownership::Ownership;
-use crate::{Location, ReadOptions, Result, Selection, span};
+use crate::{Location, ReadOptions, Result, Selection, migrate, span};
 
 /// A state that can be restored.
 pub struct Point {
@@ -105,7 +105,7 @@ pub async fn find(from: &Location, target: Target, selection: &Selection) -> Res
     Ok(point)
 }
 
-/// Like [`Catalog::keyspaces`], but also looks for the selected one where release 0.4.0 records it: in the segments.
+/// Like [`Catalog::keyspaces`], but also looks for the selected one in the segments of an old log.
 async fn keyspaces_for(catalog: &Catalog, selection: &Selection) -> Result<Vec<KeyspaceMeta>> {
     let mut known = catalog.keyspaces().await?;
     if let (Some(log), Some(Keyspace::Name(name))) = (&catalog.log, &selection.keyspace)
@@ -113,12 +113,7 @@ async fn keyspaces_for(catalog: &Catalog, selection: &Selection) -> Result<Vec<K
         && log.tenants().await?.is_none()
     {
         let segments = log.tracks[0].read_all(log.tracks[0].segments.iter()).await?;
-        known.extend(
-            segments
-                .into_iter()
-                .flat_map(|segment| segment.keyspaces)
-                .find(|keyspace| keyspace.name == *name),
-        );
+        known.extend(migrate::keyspace_in_segments(segments, name));
     }
     Ok(known)
 }

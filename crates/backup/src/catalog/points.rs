@@ -16,7 +16,7 @@ use super::Catalog;
 use crate::injected_bugs::{self, Bug};
 use crate::log::{self, Log, clock};
 use crate::stored::{self, Entry};
-use crate::{Coverage, Error, Result, Selection, ownership, policy, span};
+use crate::{Coverage, Error, Result, Selection, migrate, ownership, policy, span};
 
 /// A restore names at most this many of the backups that it passes over.
 const WARNINGS_MAX: usize = 8;
@@ -225,7 +225,7 @@ impl<'a> Series<'a> {
         let map = self.log.map(|log| log.clock.clone()).unwrap_or_default();
         let windows = self.log.map(|log| log.windows(&self.catalog.backups)).unwrap_or_default();
         let time = map.time_of(ts);
-        let earlier = self.restorable().rfind(|(_, header)| stored::snapshot_time(header) <= time);
+        let earlier = self.restorable().rfind(|(_, header)| migrate::snapshot_time(header) <= time);
         let mut text = match (self.log, &windows[..]) {
             (Some(_), []) if earlier.is_none() => return self.nothing_restorable(),
             (Some(log), []) => format!("{} continues no complete backup", log.directory.location),
@@ -301,7 +301,7 @@ impl<'a> Series<'a> {
             .map_or(self.catalog.location(), |(entry, _)| &entry.location);
         let logged = self.log.map(|log| log.clock.time_of(log.confirmed()));
         let until = logged
-            .max(newest.map(|(_, header)| stored::snapshot_time(header)))
+            .max(newest.map(|(_, header)| migrate::snapshot_time(header)))
             .unwrap_or_default();
         let keys = Coverage::of(self.api, &self.keys);
         format!(

@@ -75,7 +75,7 @@ impl Catalog {
         }))
     }
 
-    /// Returns the latest known version of each keyspace of the log. A log of release 0.4.0 may have more in its segments.
+    /// Returns the latest known version of each keyspace of the log. An old log may have more in its segments.
     pub(super) async fn keyspaces(&self) -> Result<Vec<KeyspaceMeta>> {
         let Some(log) = &self.log else { return Ok(Vec::new()) };
         let latest = log.tenants().await?;

@@ -37,7 +37,7 @@ pub fn format(time: WallTime) -> String {
     format!("{:.3}", time.unwrap_or(jiff::Timestamp::MAX))
 }
 
-/// Returns the map of the log in `directory`. A log that only release 0.3.0 has written has no jumps.
+/// Returns the map of the log in `directory`. An old log without an identity has no jumps.
 pub async fn read(directory: &Directory, term: Term) -> Result<ClockMap> {
     let jumps = |stored: LogClock| Vec::from_iter(pd::tso::decode_jumps(&stored.jumps));
     if term.number > 0 {

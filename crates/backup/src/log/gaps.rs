@@ -1,24 +1,15 @@
 //! Describes gaps for the operator. The log has one for each region and segment that an event has covered.
 
-use proto::ferrite_backup::{Family, Gap, Span};
+use proto::ferrite_backup::{Gap, Span};
 
 use super::Interval;
-use crate::span;
-
-/// Names what has caused a gap, such as `a restore`. Release 0.3.0 knew one cause for each family, and did not record it.
-pub fn cause(gap: &Gap) -> String {
-    match gap.span.as_ref().map(Span::family) {
-        _ if !gap.cause.is_empty() => gap.cause.clone(),
-        Some(Family::Txn) => "a range deletion".to_owned(),
-        _ => "an ingestion".to_owned(),
-    }
-}
+use crate::{migrate, span};
 
 /// Joins the gaps of one cause that overlap in time and whose keys overlap or touch. The result covers them, and may cover
 /// slightly more.
 pub fn merge(gaps: Vec<Gap>) -> Vec<(Interval, String, Span)> {
     let periods = Interval::of_gaps(&gaps);
-    let describe = |gap: Gap| (Interval::of_gap(&gap), cause(&gap), gap.span.unwrap_or_default());
+    let describe = |gap: Gap| (Interval::of_gap(&gap), migrate::gap_cause(&gap), gap.span.unwrap_or_default());
     let mut gaps = Vec::from_iter(gaps.into_iter().map(describe).filter(|(times, ..)| times.from <= times.to));
     let period = |times: &Interval| periods.partition_point(|period| period.to < times.from);
     gaps.sort_by_cached_key(|(times, cause, span)| (period(times), cause.clone(), span.family, span.start.clone()));

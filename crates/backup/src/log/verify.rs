@@ -14,7 +14,7 @@ use crate::{Error, Location, Progress, Report, Result};
 /// The result of [`verify`].
 #[derive(Default)]
 pub struct LogSummary {
-    /// Empty if only release 0.3.0 has written the log.
+    /// Empty for an old log without an identity.
     pub id: String,
     pub clock: ClockMap,
     /// Those of lost files are among the errors too.

@@ -10,8 +10,8 @@ use super::{Decision, INCOMPLETE_AGE_MIN, Place, Verdict};
 use crate::blocking::unblock;
 use crate::directory::Directory;
 use crate::log::{self, Log};
-use crate::stored::{self, Backup, Entry};
-use crate::{Result, hold, sections};
+use crate::stored::{Backup, Entry};
+use crate::{Result, hold, migrate, sections};
 
 /// The backups that are stored in the directory itself.
 #[derive(Default)]
@@ -114,7 +114,7 @@ async fn judge(parent: &Directory, entry: &Entry, place: Place, keep: Duration, 
     let age = |millis: u64| Duration::from_millis(now.0.saturating_sub(millis));
     let (id, snapshot_age) = match &entry.header {
         _ if entry.is_foreign => return Ok(Verdict::KeepForeign),
-        Some(header) => (&header.id, age(stored::snapshot_time(header).0)),
+        Some(header) => (&header.id, age(migrate::snapshot_time(header).0)),
         None if entry.summary.is_ok() => return Ok(Verdict::KeepTikv),
         None => return Ok(Verdict::KeepUnreadable),
     };

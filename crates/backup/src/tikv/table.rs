@@ -2,14 +2,12 @@
 
 use base::{Ts, codec};
 use bytes::Bytes;
-use proto::ferrite_backup::Family;
 use rocksdb_table::Reader;
 
 use super::record::{self, Change};
 use super::{DATA_PREFIX, EncryptionKey, cipher};
-use crate::data_file::Decoder;
 use crate::error::Defect;
-use crate::{Error, Result, envelope};
+use crate::{Error, Result, envelope, migrate};
 
 /// A decrypted file. All methods block.
 pub struct Table {
@@ -60,7 +58,15 @@ impl Table {
     /// Visits the newest change of each key in a `write` table.
     pub fn for_each_commit<E: From<Error>>(&self, mut visit: impl FnMut(Commit) -> Result<(), E>) -> Result<(), E> {
         if envelope::has_header(&self.content) {
-            return self.for_each_sealed_commit(visit);
+            let defective = |defect| self.defective(defect).into();
+            return migrate::for_each_version_of_table(&self.content, defective, |version| {
+                visit(Commit {
+                    key: version.key,
+                    change: version.value.map_or(Change::Delete, Change::Put),
+                    start_ts: version.start_ts,
+                    commit_ts: version.commit_ts,
+                })
+            });
         }
         self.for_each_version::<E>(|key, commit_ts, value| {
             let (start_ts, change) = record::decode(value).ok_or_else(|| self.corrupt("invalid commit record"))?;
@@ -107,25 +113,6 @@ impl Table {
             }
             Ok(())
         })
-    }
-
-    /// On release 0.2.0, TiDB's `BACKUP` wrote files in Ferrite's format under the names of `write` tables.
-    fn for_each_sealed_commit<E: From<Error>>(&self, mut visit: impl FnMut(Commit) -> Result<(), E>) -> Result<(), E> {
-        let defective = |defect: Defect| self.defective(defect);
-        let (body, _) = envelope::open(&self.content).map_err(defective)?;
-        let mut decoder = Decoder::new(body, Family::Txn).map_err(defective)?;
-        while let Some(version) = decoder.read().map_err(defective)? {
-            if !codec::is_encoded(version.key) {
-                return Err(self.corrupt("invalid key").into());
-            }
-            visit(Commit {
-                key: version.key,
-                change: version.value.map_or(Change::Delete, Change::Put),
-                start_ts: version.start_ts,
-                commit_ts: version.commit_ts,
-            })?;
-        }
-        Ok(())
     }
 
     fn reader(&self) -> Result<Reader<'_>> {

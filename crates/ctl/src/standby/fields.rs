@@ -1,7 +1,6 @@
 //! The columns that describe a standby.
 
 use backup::Coverage;
-use base::{Ts, WallTime};
 use proto::ferrite_backup::{Family, Span, StandbyCheckpoint};
 use recovery::standby::Standby;
 
@@ -26,15 +25,13 @@ pub fn data_field(span: &Span) -> Field {
 }
 
 pub fn point_fields(checkpoint: &StandbyCheckpoint) -> Vec<Field> {
-    let ts = Some(Ts(checkpoint.source_ts)).filter(|ts| *ts > Ts(0));
-    let time = match checkpoint.source_time_ms {
-        // Release 0.3.0 records no time.
-        0 => ts.map(Ts::physical_ms),
-        time_ms => Some(time_ms),
-    };
+    let (ts, time) = (
+        Some(checkpoint.source_ts).filter(|ts| *ts > 0),
+        recovery::migrate::source_time(checkpoint),
+    );
     vec![
         ("source_cluster_id", checkpoint.source_cluster_id.into()),
-        ("source_time", time.map(WallTime).map(precise_time).into()),
-        ("source_ts", ts.map(|ts| ts.0).into()),
+        ("source_time", time.map(precise_time).into()),
+        ("source_ts", ts.into()),
     ]
 }

@@ -19,7 +19,7 @@ use proto::jobs::{FLASHBACK, Jobs, RESTORE};
 use super::bad_base;
 use crate::breaks::{self, Break, Cause, History};
 use crate::forget::Claim;
-use crate::{Cluster, history, lease};
+use crate::{Cluster, history, lease, migrate};
 
 /// A break may change keys for this long after its timestamp. Each store dates a destruction by itself, and an old backup
 /// may not have waited for a break in progress.
@@ -297,12 +297,11 @@ fn latest_points<'j>(jobs: &'j [Job], spans: &[Span]) -> Result<Vec<StandbyPoint
 
 /// Returns the timestamp up to which the standby of `job` has repaired what the breaks in this cluster have damaged.
 fn checked_ts(jobs: &[Job], job: &Job) -> Ts {
-    let checked = checkpoints(jobs, job).into_iter().map(|saved| match saved.checked_ts {
-        // Release 0.3.0 checks nothing. The ID is the timestamp at which the standby was created.
-        0 => saved.id.parse().unwrap_or(0),
-        ts => ts,
-    });
-    Ts(checked.max().unwrap_or(0))
+    checkpoints(jobs, job)
+        .iter()
+        .map(migrate::checked_ts)
+        .max()
+        .unwrap_or_default()
 }
 
 /// One standby has two records while a run takes over from another.

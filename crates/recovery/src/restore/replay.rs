@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use backup::catalog::Continuation;
-use backup::log::{self, Interval, Log, clock, gaps, intervals};
+use backup::log::{self, Interval, Log, clock, intervals};
 use backup::sort::Filter;
 use backup::stored::is_removed;
 use backup::{Coverage, Error, Location, Report, Result, policy, span};
@@ -178,7 +178,7 @@ impl Replay {
         let advice = (!nearest.is_empty()).then(|| format!("restore {}, ", nearest.join(" or ")));
         Ok(Some(Error::Gap {
             keys: Coverage::of_any(log.api(), &gap.span.clone().unwrap_or_default()),
-            cause: gaps::cause(gap),
+            cause: backup::migrate::gap_cause(gap),
             advice: advice.unwrap_or_default(),
         }))
     }

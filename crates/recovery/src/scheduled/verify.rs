@@ -4,7 +4,8 @@ use std::cell::Cell;
 
 use backup::directory::Directory;
 use backup::log::verifier::{Local, Verifier};
-use backup::stored::{Backup, newest_ts, verified_marker};
+use backup::migrate::newest_ts;
+use backup::stored::{Backup, verified_marker};
 use backup::{Error, Location, Progress, Report, Result, sections};
 use futures::{StreamExt, TryStreamExt};
 use proto::ferrite_backup::backup_store_client::BackupStoreClient;

@@ -30,7 +30,7 @@ use crate::tenants::Tenants;
 use crate::transfer::origin::Origin;
 use crate::transfer::standby_job::{checkpoint_of, is_standby, latest_checkpoint};
 use crate::transfer::{Client, Context, Dataset, Error, Notice, Notify, Result, keyspace_id};
-use crate::{Cluster, Selection, Site, breaks};
+use crate::{Cluster, Selection, Site, breaks, migrate};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -189,11 +189,7 @@ impl Session<'_> {
             ..Coverage::of(self.target.api(), std::slice::from_ref(span))
         };
         let from = super::connect(self.job.source, self.source.api(), &keys, span.family() == Family::Txn).await?;
-        // A follower of release 0.5.0 records no link.
-        let link = state.link.clone().unwrap_or_else(|| StandbyLink {
-            is_whole_cluster: keys == Coverage::default() && state.carried.is_none(),
-            ..StandbyLink::default()
-        });
+        let link = migrate::link(state, &keys);
         let endpoints = self.job.target.endpoints.clone();
         Ok(Part {
             link: StandbyLink { endpoints, ..link },

@@ -8,15 +8,7 @@ use base::Ts;
 use proto::ferrite_backup::StandbyCheckpoint;
 
 use crate::breaks::{Break, Cause, History};
-
-/// Returns the target's timestamp up to which no break has left the standby wrong.
-pub(crate) fn checked_ts(state: &StandbyCheckpoint) -> Ts {
-    match state.checked_ts {
-        // Release 0.3.0 checks nothing. The ID is the timestamp at which the standby was created.
-        0 => Ts(state.id.parse().unwrap_or(0)),
-        ts => Ts(ts),
-    }
-}
+use crate::migrate::checked_ts;
 
 /// Returns the latest break that invalidates the standby's data or its recovery point.
 pub(crate) fn find_damage<'h>(history: &'h History, state: &StandbyCheckpoint, is_txn: bool) -> Option<&'h Break> {

@@ -17,10 +17,11 @@ use proto::jobs::{Jobs, PROMOTE, RESTORE, RUNNING};
 use proto::mvccpb::KeyValue;
 use tonic::Code;
 
-use super::damage::{checked_ts, find_damage};
+use super::damage::find_damage;
 use super::standby_job::{checkpoint_of, is_standby, latest_checkpoint};
 use super::{Dataset, Error, Result, Unready};
 use crate::breaks::{self, Break, Cause, History};
+use crate::migrate::checked_ts;
 use crate::{Connections, Selection};
 
 /// A range of a cluster. TiKV has no jobs and breaks, and a tenant may not list them, so all of their states count as valid.

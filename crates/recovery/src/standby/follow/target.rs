@@ -6,9 +6,10 @@ use base::{Ts, runtime};
 
 use super::Session;
 use crate::breaks::{self, Break};
+use crate::migrate::checked_ts;
 use crate::standby::fence::{self, Fence};
 use crate::standby::{invalidate, target_hold};
-use crate::transfer::damage::{checked_ts, find_damage};
+use crate::transfer::damage::find_damage;
 use crate::transfer::{Error, Notice, Result, Unready};
 
 /// The recovery point must outlast any outage. Promoting or forgetting the job releases it.

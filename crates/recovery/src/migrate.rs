@@ -1,0 +1,86 @@
+//! Reads the records that only the jobs of old releases have left in PD. Repeating such a job finishes it.
+//!
+//! Some old states need no code here:
+//!
+//! - A restore of a release before 0.4.0 has opened no break, and a standby has no fence. The repetition adds them.
+//! - Before 0.6.0, a job on one keyspace held GC in the whole cluster. Its [`GcHold`](crate::gc_hold::GcHold) releases that hold
+//!   when it takes the keyspace's.
+//! - Before 0.6.0, a restore sorted its log into other pieces. Its checkpoint names them, so the repetition starts over if they
+//!   differ.
+
+use backup::Coverage;
+use base::{Ts, WallTime};
+use proto::ferrite_backup::{Job, StandbyCheckpoint, StandbyLink};
+
+/// Returns the target's timestamp up to which no break has left the standby wrong.
+pub(crate) fn checked_ts(state: &StandbyCheckpoint) -> Ts {
+    match state.checked_ts {
+        // Release 0.3.0 checks nothing. The ID is the timestamp at which the standby was created.
+        0 => Ts(state.id.parse().unwrap_or(0)),
+        ts => Ts(ts),
+    }
+}
+
+/// Returns the time of a standby's recovery point on the source's clock. Release 0.3.0 records only its timestamp.
+pub fn source_time(state: &StandbyCheckpoint) -> Option<WallTime> {
+    match (state.source_time_ms, state.source_ts) {
+        (0, 0) => None,
+        (0, ts) => Some(WallTime(Ts(ts).physical_ms())),
+        (time_ms, _) => Some(WallTime(time_ms)),
+    }
+}
+
+/// Returns the link of a standby of these `keys` of its source. Releases before 0.6.0 record none.
+pub(crate) fn link(state: &StandbyCheckpoint, keys: &Coverage) -> StandbyLink {
+    state.link.clone().unwrap_or_else(|| StandbyLink {
+        is_whole_cluster: *keys == Coverage::default() && state.carried.is_none(),
+        ..StandbyLink::default()
+    })
+}
+
+/// Returns true if `other` is a continuous backup of release 0.3.0 to the location of `job`. Its record does not identify its log.
+pub(crate) fn is_old_follower_of_log(job: &Job, other: &Job) -> bool {
+    other.log_place == 0 && job.subject == other.subject
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_old_checkpoint_has_its_times_in_its_timestamps() {
+        let mut state = StandbyCheckpoint {
+            id: "7".to_owned(),
+            ..StandbyCheckpoint::default()
+        };
+        assert_eq!((checked_ts(&state), source_time(&state)), (Ts(7), None));
+        state.source_ts = Ts::compose(5000, 1).0;
+        assert_eq!(source_time(&state), Some(WallTime(5000)));
+        (state.checked_ts, state.source_time_ms) = (9, 4000);
+        assert_eq!((checked_ts(&state), source_time(&state)), (Ts(9), Some(WallTime(4000))));
+    }
+
+    #[test]
+    fn an_old_standby_is_of_a_whole_cluster_if_it_has_all_keys_and_carries_no_grants() {
+        let (mut state, all) = (StandbyCheckpoint::default(), Coverage::default());
+        let keyspace = Coverage {
+            keyspace_id: Some(1),
+            ..Coverage::default()
+        };
+        assert!(link(&state, &all).is_whole_cluster && !link(&state, &keyspace).is_whole_cluster);
+        state.carried = Some(Default::default());
+        assert!(!link(&state, &all).is_whole_cluster);
+    }
+
+    #[test]
+    fn an_old_follower_is_recognized_by_its_location() {
+        let follower = |subject: &str, log_place| Job {
+            subject: subject.to_owned(),
+            log_place,
+            ..Job::default()
+        };
+        let found =
+            [("a", 0), ("b", 0), ("a", 2)].map(|(to, place)| is_old_follower_of_log(&follower("a", 1), &follower(to, place)));
+        assert_eq!(found, [true, false, false]);
+    }
+}
