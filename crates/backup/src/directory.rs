@@ -4,6 +4,8 @@
 
 mod listing;
 mod offset;
+#[cfg(test)]
+mod tests;
 
 use std::sync::Arc;
 
@@ -18,7 +20,7 @@ use proto::ferrite_backup::DataFile;
 pub use self::listing::{Consistency, Listing, Names};
 use crate::blocking::unblock;
 use crate::error::Defect;
-use crate::location::{Client, Clients, Rejection, describe};
+use crate::location::{Client, Clients, Rejection, describe, is_denial};
 use crate::{Error, Location, Result, envelope, local};
 
 /// Files are read into memory, so a larger one is neither read nor written.
@@ -267,6 +269,7 @@ impl Directory {
         written.map_err(|error| Error::Storage {
             path: self.show(name),
             reason: error.to_string(),
+            is_denied: is_denial(&error),
         })
     }
 
@@ -384,7 +387,7 @@ impl Directory {
     }
 
     /// Describes a failed access to the file `name`, or to the directory itself if that is empty.
-    pub fn failed(&self, name: &str, error: &dyn std::error::Error) -> Error {
+    pub fn failed(&self, name: &str, error: &(dyn std::error::Error + 'static)) -> Error {
         let message = describe(error);
         let (path, rejection, mut reason) = (self.show(name), Rejection::of(&message), self.location.redact(message));
         match rejection {
@@ -392,9 +395,10 @@ impl Directory {
             Some(Rejection::Skewed) => reason += "; correct this machine's clock",
             Some(Rejection::Transient) | None => {}
         }
-        if self.location.local_path().is_some() && reason.contains("Permission denied") {
+        let is_denied = is_denial(error);
+        if is_denied && self.location.local_path().is_some() {
             reason += "; only its owner can read a local backup, so run the command and the stores as the same user";
         }
-        Error::Storage { path, reason }
+        Error::Storage { path, reason, is_denied }
     }
 }

@@ -15,7 +15,12 @@ pub enum Error {
     #[error("invalid backup location: {0}")]
     Location(String),
     #[error("cannot access {path}: {reason}")]
-    Storage { path: String, reason: String },
+    Storage {
+        path: String,
+        reason: String,
+        /// The service or the file system has rejected the request for lack of a permission.
+        is_denied: bool,
+    },
     #[error(
         "{}, and cannot be renewed; repeat the command with new ones (cannot access {path}: {reason})",
         CREDENTIALS_EXPIRED
@@ -296,7 +301,7 @@ impl Error {
 
     /// Returns true if the storage has rejected a request for lack of a permission.
     pub fn is_denied(&self) -> bool {
-        matches!(self, Error::Storage { reason, .. } if reason.contains("403 Forbidden") || reason.contains("Permission denied"))
+        matches!(self, Error::Storage { is_denied: true, .. })
     }
 
     /// Returns true if repeating the step may succeed.

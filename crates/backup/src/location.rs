@@ -19,6 +19,7 @@ use proto::backup::storage_backend::Backend;
 use proto::backup::{EncryptedStorage, StorageBackend};
 
 pub(crate) use self::clients::{Client, Clients, describe};
+pub(crate) use self::http::is_denial;
 pub use self::parse::redact_urls;
 pub(crate) use self::response::Rejection;
 use crate::{Error, Result};

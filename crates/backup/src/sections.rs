@@ -139,7 +139,11 @@ impl<'a> Section<'a> {
         let path = self.directory.show(name);
         if self.directory.exists(name).await? {
             let reason = "it exists, but the listing of its directory omits it".to_owned();
-            return Err(Error::Storage { path, reason });
+            return Err(Error::Storage {
+                path,
+                reason,
+                is_denied: false,
+            });
         }
         Err(Error::Missing { path })
     }

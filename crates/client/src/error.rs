@@ -395,10 +395,13 @@ mod tests {
     #[test]
     fn a_missing_keyspace_names_the_option() {
         let text = |message: &str| Error::Refused { message: message.into() }.to_string();
-        for message in ["store holds data of API V2", "key is not a transactional key"] {
-            assert!(text(message).contains("set the client option `keyspace`"), "{message}");
+        for code in [ErrorCode::ApiVersionMismatch, ErrorCode::MissingKeyspace] {
+            assert!(
+                text(&code.attach("any")).contains("set the client option `keyspace`"),
+                "{code:?}"
+            );
         }
-        assert!(text("has no grant to read this key").contains("option `keyspace`"));
+        assert!(text(&ErrorCode::NoGrant.attach("any")).contains("option `keyspace`"));
         assert_eq!(text("disk is full"), "store rejected the request: disk is full");
     }
 

@@ -19,9 +19,8 @@ fn bytes_print_as_they_are_typed() {
 
 #[test]
 fn a_missing_keyspace_names_the_flag() {
-    let raw = storage::raw::Error::ApiVersion { store: "V2", request: 0 };
-    let denial = "the certificate has no grant to read this key".to_owned();
-    for message in [raw.to_string(), storage::txn::Error::KeyMode.to_string(), denial] {
+    use client::ErrorCode::{ApiVersionMismatch, MissingKeyspace, NoGrant};
+    for message in [ApiVersionMismatch, MissingKeyspace, NoGrant].map(|code| code.attach("any text")) {
         let advised = advise(client::Error::Refused { message }.into());
         assert!(advised.to_string().contains("--keyspace"), "{advised:#}");
     }

@@ -222,13 +222,15 @@ mod tests {
 
     #[test]
     fn an_unknown_outcome_stays_unknown_whatever_its_cause() {
-        for (message, definite) in [
-            ("has no grant to write", Code::Denied),
-            ("begin anew", Code::TooOld),
-            ("storage engine failed", Code::Unavailable),
-            ("the disk is full", Code::Refused),
+        for (code, definite) in [
+            (ErrorCode::NoGrant, Code::Denied),
+            (ErrorCode::BelowSafePoint, Code::TooOld),
+            (ErrorCode::StoreFailure, Code::Unavailable),
+            (ErrorCode::Other, Code::Refused),
         ] {
-            let cause = || Error::Refused { message: message.into() };
+            let cause = || Error::Refused {
+                message: code.attach("any text"),
+            };
             assert_eq!(Failure::of_write(cause()).code(), definite);
             let last = Some(Box::new(cause()));
             let unknown = Failure::of_write(Error::Undetermined { last });

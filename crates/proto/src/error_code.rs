@@ -68,23 +68,10 @@ error_codes! {
 
 const OPENING: &str = " [code=";
 
-/// The phrases that identify the errors of TiKV, and of Ferrite up to 0.5.0. Add none.
-///
-/// Released clients match them too, so a store must keep them in its messages. A test in `storage::error` checks that.
-const LEGACY_PHRASES: [(&str, ErrorCode); 13] = [
+/// TiKV sends no codes, so these parts of its messages identify its errors.
+const TIKV_PHRASES: [(&str, ErrorCode); 2] = [
     ("PessimisticLock", ErrorCode::LockLost),
     ("LockTypeNotMatch", ErrorCode::LockLost),
-    ("changed their history", ErrorCode::BrokenHistory),
-    ("`ferrite ctl promote`", ErrorCode::Fenced),
-    ("begin anew", ErrorCode::BelowSafePoint),
-    ("result is undetermined", ErrorCode::Undetermined),
-    ("storage engine failed", ErrorCode::StoreFailure),
-    ("is damaged", ErrorCode::StoreFailure),
-    ("holds data of API", ErrorCode::ApiVersionMismatch),
-    ("not a transactional key", ErrorCode::MissingKeyspace),
-    ("does not support transactions", ErrorCode::NoTransactions),
-    ("requires cluster level", ErrorCode::LevelTooLow),
-    ("has no grant to", ErrorCode::NoGrant),
 ];
 
 impl ErrorCode {
@@ -108,10 +95,10 @@ impl ErrorCode {
         }
     }
 
-    /// Returns the code of a message. Its wording matters only if it has none, because it may then come from an older server.
+    /// Returns the code of a message. Its wording matters only if it has none, because it may then come from TiKV.
     pub fn decode(message: &str) -> ErrorCode {
         ErrorCode::detach(message).1.unwrap_or_else(|| {
-            let found = LEGACY_PHRASES.iter().find(|(phrase, _)| message.contains(phrase));
+            let found = TIKV_PHRASES.iter().find(|(phrase, _)| message.contains(phrase));
             found.map_or(ErrorCode::Other, |(_, code)| *code)
         })
     }
@@ -131,10 +118,11 @@ mod tests {
     }
 
     #[test]
-    fn only_a_message_without_a_code_is_classified_by_its_wording() {
-        assert_eq!(ErrorCode::decode("storage engine failed"), ErrorCode::StoreFailure);
+    fn only_a_message_of_tikv_is_classified_by_its_wording() {
+        assert_eq!(ErrorCode::decode("PessimisticLockNotFound"), ErrorCode::LockLost);
+        assert_eq!(ErrorCode::decode("storage engine failed"), ErrorCode::Other);
         assert_eq!(
-            ErrorCode::decode("storage engine failed [code=added_in_v9]"),
+            ErrorCode::decode("PessimisticLockNotFound [code=added_in_v9]"),
             ErrorCode::Other
         );
         for message in ["", "]", "key [code=fenced] is not in [a, b]"] {

@@ -1,5 +1,7 @@
 //! The HTTP client of all object stores. It decides which failures are worth the long retries of `object_store`.
 
+use std::error::Error;
+use std::io;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -27,6 +29,23 @@ struct Service {
     first_request: OnceLock<MonoTime>,
 }
 
+/// The body of a listing's response with the status 403. `object_store` has a type for that status only for other requests.
+#[derive(Debug, thiserror::Error)]
+#[error("the service responded with 403 Forbidden: {0}")]
+struct ForbiddenListing(String);
+
+/// Returns true if a service or a file system has rejected a request for lack of a permission.
+pub fn is_denial(error: &(dyn Error + 'static)) -> bool {
+    let causes = || std::iter::successors(Some(error), |&error| error.source());
+    // A connection that a firewall forbids says nothing about the credentials.
+    let is_of_file = !causes().any(|cause| cause.is::<reqwest::Error>());
+    causes().any(|cause| {
+        cause.is::<ForbiddenListing>()
+            || matches!(cause.downcast_ref(), Some(object_store::Error::PermissionDenied { .. }))
+            || (is_of_file && cause.downcast_ref().map(io::Error::kind) == Some(io::ErrorKind::PermissionDenied))
+    })
+}
+
 impl HttpConnector for Connector {
     fn connect(&self, options: &ClientOptions) -> object_store::Result<HttpClient> {
         Ok(HttpClient::new(Service {
@@ -41,7 +60,9 @@ impl HttpConnector for Connector {
 impl HttpService for Service {
     async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
         let first_request = *self.first_request.get_or_init(MonoTime::now);
-        self.exchange(request).await.map_err(|error| {
+        let is_listing = is_listing(request.uri().query().unwrap_or_default());
+        let is_download = request.method() == Method::GET && !is_listing;
+        let response = self.exchange(request, is_download).await.map_err(|error| {
             if self.has_responded.load(Ordering::Relaxed) {
                 // This kind is always retried. Every request of a backup is safe to repeat, also a conditional write.
                 HttpError::new(HttpErrorKind::Request, error)
@@ -51,14 +72,18 @@ impl HttpService for Service {
             } else {
                 error
             }
-        })
+        })?;
+        if is_listing && response.status() == StatusCode::FORBIDDEN {
+            let body = String::from_utf8_lossy(&response.into_body().bytes().await?).into_owned();
+            return Err(HttpError::new(HttpErrorKind::Unknown, ForbiddenListing(body)));
+        }
+        Ok(response)
     }
 }
 
 impl Service {
     /// Reads the whole response unless it is a file, because its body may turn it into a failure or into a transient one.
-    async fn exchange(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
-        let is_download = request.method() == Method::GET && !is_listing(request.uri().query().unwrap_or_default());
+    async fn exchange(&self, request: HttpRequest, is_download: bool) -> Result<HttpResponse, HttpError> {
         let response = self.client.execute(request).await?;
         self.has_responded.store(true, Ordering::Relaxed);
         if is_download && response.status().is_success() {

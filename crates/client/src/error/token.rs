@@ -161,7 +161,7 @@ mod tests {
 
     #[test]
     fn an_error_keeps_its_cause_beside_the_token() {
-        let message = "the keys belong to a standby: run `ferrite ctl promote`".to_owned();
+        let message = AbortKind::Fenced.attach("the keys belong to a standby");
         let last = Some(Box::new(Error::Refused { message }));
         assert_eq!(Error::Undetermined { last: None }.token(), None);
         let error = Error::Undetermined { last }.with_token(token(b"key"));

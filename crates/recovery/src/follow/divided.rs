@@ -71,6 +71,7 @@ async fn unless_stalled<T>(directory: &Directory, call: impl Future<Output = Res
     runtime::timeout(STALL_TIMEOUT, call).await.map_err(|_| Error::Storage {
         path: directory.location.to_string(),
         reason: format!("it has not responded for {}", base::Span(STALL_TIMEOUT)),
+        is_denied: false,
     })?
 }
 

@@ -16,6 +16,7 @@ use bytes::Bytes;
 use futures::StreamExt;
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 use proto::cdcpb::change_data_server::ChangeDataServer;
+use proto::error_code::ErrorCode;
 use proto::pdpb::pd_server::PdServer;
 use proto::tikvpb::tikv_server::{Tikv, TikvServer};
 use proto::tikvpb::{batch_commands_request::request::Cmd, batch_commands_response as answers};
@@ -652,7 +653,7 @@ impl FakeStore {
     fn swap(&self, request: &kvrpcpb::RawCasRequest) -> kvrpcpb::RawCasResponse {
         if request.key.ends_with(b"unsure") {
             return kvrpcpb::RawCasResponse {
-                error: "result is undetermined: the write may or may not have taken place".into(),
+                error: ErrorCode::Undetermined.attach("the write may or may not have taken place"),
                 ..Default::default()
             };
         }

@@ -3,6 +3,7 @@
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
+use proto::error_code::ErrorCode;
 use proto::kvrpcpb;
 use proto::tikvpb::{batch_commands_request::request::Cmd, batch_commands_response::response::Cmd as Answer};
 
@@ -139,7 +140,7 @@ impl FakeStore {
                 Some(pair(key.clone(), read))
             });
             let broken = || kvrpcpb::KeyError {
-                abort: "a restore has changed their history: begin anew".into(),
+                abort: ErrorCode::BrokenHistory.attach("a restore has changed the keys"),
                 ..Default::default()
             };
             kvrpcpb::BatchGetResponse {
