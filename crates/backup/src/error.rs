@@ -101,11 +101,6 @@ pub enum Error {
     StaleGrants(String),
     #[error("cannot revoke the certificates that the source has revoked: {0}")]
     Revocations(String),
-    #[error(
-        "the Redis pool with the prefix \"{0}\" has converted raw records during the backup, which could therefore lack their \
-         keys; convert the rest with `ferrite-cache-proxy migrate`, or stop the pool's writers, and repeat the command"
-    )]
-    PoolMoved(String),
     #[error("the restore cannot finish, so nothing was changed: {0}")]
     Infeasible(String),
     #[error(

@@ -29,7 +29,7 @@ use crate::lease::Lease;
 use crate::metadata::Metadata;
 use crate::owner::{Owner, marks};
 use crate::tenants::{self, Tenants};
-use crate::{Cluster, Outcome, Selection, history, pools};
+use crate::{Cluster, Outcome, Selection, history};
 
 /// How long GC waits for the repetition of an interrupted backup.
 const GC_HOLD_TTL: Duration = Duration::from_secs(3600);
@@ -187,10 +187,7 @@ async fn run(job: &Job<'_>, is_resumed: bool, report: Report<'_>) -> Result<Summ
     };
     if let Err(error) = written {
         // There is nothing to resume in these cases.
-        let is_final = matches!(
-            error,
-            Error::Base { .. } | Error::NoData(_) | Error::PoolMoved(_) | Error::Removed { .. }
-        );
+        let is_final = matches!(error, Error::Base { .. } | Error::NoData(_) | Error::Removed { .. });
         if is_final || (!is_resumed && *job.written_files.lock() == 0) {
             job.abandon().await;
             hold.release_or_expire().await;
@@ -330,13 +327,7 @@ impl<'a> Job<'a> {
         }
         let (_, marker) = self.directory.read(STARTED).await?;
         self.cluster.check_access(&self.options.to, &marker).await?;
-        let (spans, snapshot_ts) = (&self.header.spans, Ts(self.header.snapshot_ts));
-        let contents = tokio::select! {
-            biased;
-            error = Box::pin(pools::watch_backup(self.cluster, spans, snapshot_ts)) => return Err(error),
-            exported = Box::pin(exporter::export_all(self, !is_new, report)) => exported?,
-        };
-        Box::pin(pools::check_backup(self.cluster, spans, snapshot_ts)).await?;
+        let contents = Box::pin(exporter::export_all(self, !is_new, report)).await?;
         Box::pin(self.commit(contents, report)).await
     }
 

@@ -1,7 +1,6 @@
 //! Coordinates a flashback of a transactional range. `txn::flashback` describes the protocol.
 //!
-//! 1. **Plan** checks the stores' disks, the time, GC, other jobs, Redis pools and the breaks in history. It changes
-//!    nothing.
+//! 1. **Plan** checks the stores' disks, the time, GC, other jobs and the breaks in history. It changes nothing.
 //! 2. **Act** closes all regions, and checks the breaks again, because a closed region accepts no range deletion or ingestion. It
 //!    then reverts and reopens each region, or only reopens them if it has found a break.
 //! 3. **Verify** compares the snapshots at the target time and at the flashback's commit, by checksums that the stores compute.
@@ -30,7 +29,7 @@ use self::regions::Regions;
 use crate::gc_hold::{self, GcHold, Scope};
 use crate::lease::{self, Lease};
 use crate::metadata::Metadata;
-use crate::{Cluster, Selection, breaks, history, pools};
+use crate::{Cluster, Selection, breaks, history};
 
 /// How long the barrier stays if the command is killed while no job record refers to it.
 const BARRIER_TTL: Duration = Duration::from_secs(3600);
@@ -163,25 +162,10 @@ impl<'a> Target<'a> {
         regions.check_role().await?;
         let stores = retry(async || Ok(cluster.pd().stores(true).await?)).await?;
         regions.check_space(&stores).await?;
-        if let Some(reason) = self.find_obstacle(to_ts).await? {
-            return Err(Error::Flashback(reason));
-        }
-        match self.find_lost_keys(to_ts, cluster.timestamp().await?).await? {
-            Some(keys) => Err(Error::Flashback(format!(
-                "it would delete {keys}; choose a later time, or restore a backup. Any time after `ferrite-cache-proxy migrate` \
-                 has finished is safe"
-            ))),
+        match self.find_obstacle(to_ts).await? {
+            Some(reason) => Err(Error::Flashback(reason)),
             None => Ok(None),
         }
-    }
-
-    /// Describes the keys that existed at `to_ts` as raw records, which a pool has removed by `until`.
-    async fn find_lost_keys(&self, to_ts: Ts, until: Ts) -> Result<Option<String>> {
-        let prefix = Box::pin(pools::find_move(self.cluster, &self.span, to_ts, until)).await?;
-        Ok(prefix.map(|prefix| {
-            let prefix = prefix.escape_ascii();
-            format!("the keys that the Redis pool with the prefix \"{prefix}\" has converted from raw records since that time")
-        }))
     }
 
     async fn check_time(&self, to_ts: Ts) -> Result<()> {
@@ -282,18 +266,9 @@ impl<'a> Target<'a> {
     async fn verify(&self, lease: &Lease<'_>, flashback: Flashback, report: Report<'_>) -> Result<u64> {
         // Clients may write again, but they commit later.
         let timestamps = [flashback.to_ts, flashback.commit_ts];
-        let undo_ts = Ts(flashback.commit_ts.0 - 1);
-        let compare = async {
-            let sums = self.regions(report).checksums("verify", timestamps).await?;
-            // A pool may have made its first move between the check and the closing. Closed regions could not show that.
-            Ok::<_, Error>((sums, self.find_lost_keys(flashback.to_ts, undo_ts).await?))
-        };
-        let verdict = match compare.await {
-            Ok((_, Some(keys))) => Err(Error::Flashback(format!(
-                "the keys were reverted, but that has deleted {keys}; undo it with --to-time {undo_ts}"
-            ))),
-            Ok(([expected, found], None)) if found == expected => Ok(found.pairs),
-            Ok(([expected, found], None)) => Err(Error::FlashbackMismatch {
+        let verdict = match self.regions(report).checksums("verify", timestamps).await {
+            Ok([expected, found]) if found == expected => Ok(found.pairs),
+            Ok([expected, found]) => Err(Error::FlashbackMismatch {
                 found: found.pairs,
                 expected: expected.pairs,
             }),

@@ -32,7 +32,6 @@ mod metadata;
 pub mod migrate;
 pub mod owner;
 pub mod point_in_time;
-mod pools;
 mod restore;
 mod rules;
 pub mod scheduled;

@@ -15,7 +15,7 @@ const LAYERS: [&[&str]; 9] = [
         "unsafe_recovery",
         "Outcome",
     ],
-    &["access", "export", "kind", "layout", "lease", "metadata", "pools", "site"],
+    &["access", "export", "kind", "layout", "lease", "metadata", "site"],
     &["failures", "forget", "owner", "rules"],
     &["create", "flashback", "restore"],
     &["follow", "scheduled"],
