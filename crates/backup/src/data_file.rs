@@ -3,6 +3,7 @@
 use base::Ts;
 use base::expiry::Expiry;
 use bytes::Bytes;
+use prost::encoding::{decode_varint, encode_varint};
 use proto::ferrite_backup::{DataFile, Family};
 use txn::mvcc::Version;
 use zstd::bulk::{Compressor, Decompressor};
@@ -85,17 +86,17 @@ impl Encoder {
                 (seconds, 0) => (EXPIRY_MARK, seconds),
                 (_, ms) => (EXACT_EXPIRY_MARK, ms),
             };
-            put_varint(block, mark);
-            put_varint(block, number);
+            encode_varint(mark, block);
+            encode_varint(number, block);
             self.has_exact_expiries |= expires_at.has_fraction();
             self.has_expiries = true;
         }
-        put_varint(block, shared as u64);
-        put_varint(block, (key.len() - shared) as u64);
-        put_varint(block, value.map_or(0, |value| value.len() as u64 + 1));
+        encode_varint(shared as u64, block);
+        encode_varint((key.len() - shared) as u64, block);
+        encode_varint(value.map_or(0, |value| value.len() as u64 + 1), block);
         if self.family == Family::Txn {
-            put_varint(block, commit_ts.0 ^ self.last_commit_ts.0);
-            put_varint(block, commit_ts.0 ^ start_ts.0);
+            encode_varint(commit_ts.0 ^ self.last_commit_ts.0, block);
+            encode_varint(commit_ts.0 ^ start_ts.0, block);
         }
         let value = value.unwrap_or_default();
         block.extend_from_slice(&key[shared..]);
@@ -137,8 +138,8 @@ impl Encoder {
         self.compressed.clear();
         self.compressed.reserve(zstd::zstd_safe::compress_bound(self.block.len()));
         let size = self.compressor.compress_to_buffer(&self.block, &mut self.compressed);
-        put_varint(&mut self.file, self.block.len() as u64);
-        put_varint(&mut self.file, size.expect("the buffer has the worst-case size") as u64);
+        encode_varint(self.block.len() as u64, &mut self.file);
+        encode_varint(size.expect("the buffer has the worst-case size") as u64, &mut self.file);
         self.file.extend_from_slice(&self.compressed);
         self.block.clear();
     }
@@ -241,25 +242,8 @@ impl<'a> Decoder<'a> {
 }
 
 #[inline]
-fn put_varint(out: &mut Vec<u8>, mut number: u64) {
-    while number >= 0x80 {
-        out.push(number as u8 | 0x80);
-        number >>= 7;
-    }
-    out.push(number as u8);
-}
-
-#[inline]
 fn take_varint(input: &mut &[u8]) -> Option<u64> {
-    let mut number = 0;
-    for index in 0..10 {
-        let byte = *input.split_off_first()?;
-        number |= u64::from(byte & 0x7F) << (7 * index);
-        if byte < 0x80 {
-            return Some(number);
-        }
-    }
-    None
+    decode_varint(input).ok()
 }
 
 #[inline]
@@ -316,6 +300,41 @@ mod tests {
             assert_eq!(decoder.read(), Ok(Some(version)));
         }
         assert_eq!(decoder.read(), Ok(None));
+    }
+
+    fn body_of_block(block: &[u8]) -> Vec<u8> {
+        let compressed = zstd::bulk::compress(block, ZSTD_LEVEL).unwrap();
+        [
+            &[Family::Txn as u8, block.len() as u8, compressed.len() as u8],
+            &compressed[..],
+        ]
+        .concat()
+    }
+
+    #[test]
+    fn a_record_has_these_bytes() {
+        let record = Version {
+            expires_at: Expiry::from_seconds(300),
+            start_ts: Ts(u64::MAX - 1),
+            ..version(b"k", Some(b"v"), u64::MAX)
+        };
+        let block = b"\xff\xff\xff\xff\x0f\xac\x02\x00\x01\x02\xff\xff\xff\xff\xff\xff\xff\xff\xff\x01\x01kv";
+        let body = body_of_block(block);
+        assert_eq!(encode(&[record]), body);
+        assert_eq!(Decoder::new(&body, Family::Txn).unwrap().read(), Ok(Some(record)));
+    }
+
+    #[test]
+    fn a_number_that_is_cut_short_or_too_large_is_an_error() {
+        let with_commit_ts = |number: &[u8]| keys(&body_of_block(&[b"\x00\x00\x00", number].concat()));
+        assert_eq!(with_commit_ts(b"\x01\x00"), Ok(vec![Vec::new()]));
+        let (too_large, too_long) = (
+            [&[0xff; 9][..], b"\x02\x00"].concat(),
+            [&[0x80; 10][..], b"\x00\x00"].concat(),
+        );
+        for number in [&b""[..], b"\x80", &too_large, &too_long] {
+            assert_eq!(with_commit_ts(number), Err(Defect::Corrupt("invalid record")), "{number:?}");
+        }
     }
 
     #[test]

@@ -93,7 +93,7 @@ pub async fn run(args: &Args, out: &mut Output<impl Write>, bundle: &BundleArgs)
         timeout: args.timeout.0,
         profile_seconds: bundle.profile_seconds,
     };
-    let mut archive = Archive::create(&path, name, now.as_second())?;
+    let mut archive = Archive::create(&path, name, now.as_second().try_into().unwrap_or(0))?;
     let (mut files, mut missing) = (0, Vec::new());
     let mut add = |collected: Vec<Collected>| -> anyhow::Result<()> {
         for (name, content) in collected {

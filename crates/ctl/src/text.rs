@@ -4,9 +4,10 @@ mod tuple;
 
 use std::fmt::Write;
 
-use anyhow::{Context, bail};
+use anyhow::{Context, anyhow, bail};
 use bytes::Bytes;
 use client::KeyRange;
+use hex::FromHex;
 pub use recovery::text::excerpt;
 use serde_json::{Value, json};
 
@@ -67,16 +68,18 @@ impl Form {
     }
 
     pub fn print(self, bytes: &[u8]) -> String {
+        if matches!(self, Form::Hex) {
+            return hex::encode(bytes);
+        }
         let mut text = String::with_capacity(bytes.len());
         for &byte in bytes {
-            let written = match (self, byte) {
-                (Form::Hex, _) => write!(text, "{byte:02x}"),
-                (_, b'\\') => text.write_str(r"\\"),
-                (_, b'\n') => text.write_str(r"\n"),
-                (_, b'\r') => text.write_str(r"\r"),
-                (_, b'\t') => text.write_str(r"\t"),
-                (_, b' '..=b'~') => text.write_char(byte.into()),
-                (_, _) => write!(text, r"\x{byte:02x}"),
+            let written = match byte {
+                b'\\' => text.write_str(r"\\"),
+                b'\n' => text.write_str(r"\n"),
+                b'\r' => text.write_str(r"\r"),
+                b'\t' => text.write_str(r"\t"),
+                b' '..=b'~' => text.write_char(byte.into()),
+                _ => write!(text, r"\x{byte:02x}"),
             };
             written.expect("writing to memory does not fail");
         }
@@ -87,7 +90,7 @@ impl Form {
     pub fn parse(self, text: &str) -> anyhow::Result<Bytes> {
         let bytes = match self {
             Form::Plain | Form::Utf8 | Form::Tuple { .. } => unescape(text.as_bytes()),
-            Form::Hex => unhex(text.as_bytes()),
+            Form::Hex => hex::decode(text).map_err(Into::into),
         };
         let wanted = match self {
             Form::Plain | Form::Utf8 | Form::Tuple { .. } => r"escapes are \n \r \t \\ and \xNN",
@@ -118,18 +121,7 @@ fn unescape(text: &[u8]) -> anyhow::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-fn unhex(text: &[u8]) -> anyhow::Result<Vec<u8>> {
-    let pairs = text.chunks(2).map(|pair| match pair {
-        [high, low] => digits(*high, *low),
-        _ => bail!("a digit is missing at the end"),
-    });
-    pairs.collect()
-}
-
 fn digits(high: u8, low: u8) -> anyhow::Result<u8> {
-    let digit = |byte: u8| char::from(byte).to_digit(16);
-    match (digit(high), digit(low)) {
-        (Some(high), Some(low)) => Ok((high * 16 + low) as u8),
-        _ => bail!("`{}{}` is not hexadecimal", char::from(high), char::from(low)),
-    }
+    let byte = <[u8; 1]>::from_hex([high, low]).map(|[byte]| byte);
+    byte.map_err(|_| anyhow!("`{}{}` is not hexadecimal", char::from(high), char::from(low)))
 }

@@ -51,7 +51,7 @@ impl CommitToken {
             (TOKEN_PREFIX, rest) => (None, rest),
             (RESERVED_PREFIX, rest) => {
                 let (key, rest) = rest.split_once('-')?;
-                (Some(unhex(key)?), rest)
+                (Some(hex::decode(key).ok()?), rest)
             }
             _ => return None,
         };
@@ -62,7 +62,9 @@ impl CommitToken {
         let token = CommitToken {
             cluster_id: cluster_id.parse().ok()?,
             start_ts: Ts(start_ts.parse().ok()?),
-            primary: [unhex(key)?, reserved_for.clone().unwrap_or_default()].concat().into(),
+            primary: [hex::decode(key).ok()?, reserved_for.clone().unwrap_or_default()]
+                .concat()
+                .into(),
             reserved_for: reserved_for.map(Bytes::from),
         };
         checked.eq_ignore_ascii_case(&token.checked_fields()).then_some(token)
@@ -77,26 +79,17 @@ impl CommitToken {
             "{}-{}-{}-{}",
             self.cluster_id,
             self.start_ts.0,
-            hex(key),
-            hex(&digest.as_ref()[..4])
+            hex::encode(key),
+            hex::encode(&digest.as_ref()[..4])
         )
     }
-}
-
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
-}
-
-fn unhex(digits: &str) -> Option<Vec<u8>> {
-    let byte = |at: usize| u8::from_str_radix(digits.get(at..at + 2)?, 16).ok();
-    (0..digits.len()).step_by(2).map(byte).collect()
 }
 
 impl fmt::Display for CommitToken {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.reserved_for {
             None => write!(f, "{TOKEN_PREFIX}-{}", self.checked_fields()),
-            Some(key) => write!(f, "{RESERVED_PREFIX}-{}-{}", hex(key), self.checked_fields()),
+            Some(key) => write!(f, "{RESERVED_PREFIX}-{}-{}", hex::encode(key), self.checked_fields()),
         }
     }
 }

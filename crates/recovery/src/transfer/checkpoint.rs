@@ -80,7 +80,7 @@ impl Checkpoint {
 
 impl From<HexKey> for String {
     fn from(key: HexKey) -> String {
-        String::from_iter(key.0.iter().map(|byte| format!("{byte:02x}")))
+        hex::encode(key.0)
     }
 }
 
@@ -88,9 +88,8 @@ impl TryFrom<String> for HexKey {
     type Error = &'static str;
 
     fn try_from(text: String) -> Result<HexKey, &'static str> {
-        let byte = |at| u8::from_str_radix(text.get(at..at + 2)?, 16).ok();
-        let key: Option<Bytes> = (0..text.len()).step_by(2).map(byte).collect();
-        key.map(HexKey).ok_or("a key is not hexadecimal")
+        let key = hex::decode(text).map_err(|_| "a key is not hexadecimal")?;
+        Ok(HexKey(key.into()))
     }
 }
 

@@ -104,7 +104,7 @@ pub fn must_ingest_as(table: &[u8], expected: &Entries) {
 /// Encrypts or decrypts with [`KEY`].
 pub fn aes_ctr(iv: &[u8], content: &[u8]) -> Vec<u8> {
     pipe(
-        Command::new("openssl").args(["enc", "-aes-256-ctr", "-K", KEY, "-iv", &hex(iv)]),
+        Command::new("openssl").args(["enc", "-aes-256-ctr", "-K", KEY, "-iv", &hex::encode_upper(iv)]),
         content,
     )
 }
@@ -132,12 +132,8 @@ fn ldb(scratch: &Backups) -> Command {
 
 /// The form in which `ldb` reads and dumps entries.
 fn as_text(entries: &Entries) -> String {
-    let line = |(key, value): &(Vec<u8>, Vec<u8>)| format!("0x{} ==> 0x{}\n", hex(key), hex(value));
+    let line = |(key, value): &(Vec<u8>, Vec<u8>)| format!("0x{} ==> 0x{}\n", hex::encode_upper(key), hex::encode_upper(value));
     entries.iter().map(line).collect()
-}
-
-fn hex(bytes: &[u8]) -> String {
-    Vec::from_iter(bytes.iter().map(|byte| format!("{byte:02X}"))).concat()
 }
 
 #[track_caller]
