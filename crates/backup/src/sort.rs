@@ -15,12 +15,13 @@ use std::io;
 use std::path::PathBuf;
 
 use bytes::Bytes;
+use client::scratch::{Limit, Scratch};
 use futures::{StreamExt, TryStreamExt, stream};
 use proto::ferrite_backup::{DataFile, Family, Piece, Replacement, Span};
 use txn::mvcc::Version;
 
 use self::batch::Batch;
-use self::run::{Block, Scratch, Writer};
+use self::run::{Block, Writer};
 pub use self::run::{Run, for_each, join};
 use crate::blocking::unblock;
 use crate::data_file::Decoder;
@@ -93,7 +94,7 @@ impl Sorter {
     pub fn new(filter: Filter, memory_bytes_max: u64, dir: PathBuf) -> Result<Sorter> {
         Ok(Sorter {
             filter,
-            scratch: Scratch::new(&dir).map_err(Error::TemporaryFile)?,
+            scratch: Scratch::new(&dir, Limit::None).map_err(Error::TemporaryFile)?,
             dir,
             memory: Batch::default(),
             memory_bytes_max,
@@ -121,7 +122,7 @@ impl Sorter {
 
     /// Ends a piece whenever it reaches `piece_bytes`. Blocks.
     pub fn finish(mut self, piece_bytes: u64) -> Result<Sorted> {
-        let mut output = Scratch::new(&self.dir).map_err(Error::TemporaryFile)?;
+        let mut output = Scratch::new(&self.dir, Limit::None).map_err(Error::TemporaryFile)?;
         let mut writer = Writer::new(&mut output, self.filter.span.family(), piece_bytes);
         self.merge(&mut writer)?;
         let (blocks, pieces) = writer.finish().map_err(Error::TemporaryFile)?;
@@ -205,7 +206,7 @@ impl Cursor {
             let Some(block) = self.blocks.next() else { return Ok(false) };
             self.row = 0;
             self.batch.clear();
-            for_each::<Error>(&[scratch.read(&block)?], |change| {
+            for_each::<Error>(&[block.read(scratch)?], |change| {
                 self.batch.push(change);
                 Ok(())
             })?;

@@ -41,6 +41,8 @@ mod retry;
 mod route;
 mod scan;
 #[doc(hidden)]
+pub mod scratch;
+#[doc(hidden)]
 pub mod simulator;
 mod store;
 pub mod testing;

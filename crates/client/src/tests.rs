@@ -8,6 +8,7 @@ const LAYERS: [&[&str]; 10] = [
         "options",
         "request",
         "retry",
+        "scratch",
         "simulator",
         "testing",
     ],

@@ -1,17 +1,12 @@
 //! [`Run`]: changes with strictly ascending keys in a temporary file, which can be read by key range.
 //!
-//! The file is a sequence of *blocks*: small data files in the transactional layout. It has no name, so a crash leaves nothing
-//! behind, and it is encrypted with a key that exists only in memory.
+//! The [`Scratch`] file has a sequence of *blocks*: small data files in the transactional layout.
 
-use std::fs::File;
 use std::io;
-use std::os::unix::fs::FileExt;
-use std::path::Path;
 
 use bytes::Bytes;
+use client::scratch::{Extent, Scratch};
 use proto::ferrite_backup::{DataFile, Family, Piece, RunPage, Span};
-use ring::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
-use ring::rand::{SecureRandom, SystemRandom};
 use txn::mvcc::Version;
 
 use super::{NAME, ROW_BYTES, weight};
@@ -29,16 +24,9 @@ pub struct Run {
     blocks: Vec<Block>,
 }
 
-pub(super) struct Scratch {
-    pub file: File,
-    key: Box<LessSafeKey>,
-    bytes: u64,
-}
-
 pub(super) struct Block {
     first_key: Bytes,
-    offset: u64,
-    stored_bytes: usize,
+    extent: Extent,
 }
 
 /// Appends changes with strictly ascending keys to a file. A piece consists of whole blocks.
@@ -102,7 +90,7 @@ impl Run {
                 page.next = block.first_key.clone();
                 break;
             }
-            let mut content = self.scratch.read(block)?;
+            let mut content = block.read(&self.scratch)?;
             if block.first_key < span.start || index + 1 == end {
                 content = join(&[content], span, Family::Txn)?.content;
             }
@@ -113,40 +101,9 @@ impl Run {
     }
 }
 
-impl Scratch {
-    pub fn new(dir: &Path) -> io::Result<Scratch> {
-        let mut secret = [0; 32];
-        SystemRandom::new().fill(&mut secret).expect("the system has random bytes");
-        let key = UnboundKey::new(&AES_256_GCM, &secret).expect("the key has 256 bits");
-        Ok(Scratch {
-            file: tempfile::tempfile_in(dir)?,
-            key: Box::new(LessSafeKey::new(key)),
-            bytes: 0,
-        })
-    }
-
-    pub fn read(&self, block: &Block) -> Result<Bytes> {
-        let mut stored = vec![0; block.stored_bytes];
-        self.file
-            .read_exact_at(&mut stored, block.offset)
-            .map_err(Error::TemporaryFile)?;
-        let opened = self.key.open_in_place(nonce(block.offset), Aad::empty(), &mut stored);
-        let len = opened.map_err(|_| corrupt(Defect::Corrupt("authentication failed")))?.len();
-        stored.truncate(len);
-        Ok(stored.into())
-    }
-
-    fn append(&mut self, first_key: Bytes, mut content: Vec<u8>) -> io::Result<Block> {
-        let offset = self.bytes;
-        let sealed = self.key.seal_in_place_append_tag(nonce(offset), Aad::empty(), &mut content);
-        sealed.expect("a block is far below the cipher's limit");
-        self.bytes += content.len() as u64;
-        self.file.write_all_at(&content, offset)?;
-        Ok(Block {
-            first_key,
-            offset,
-            stored_bytes: content.len(),
-        })
+impl Block {
+    pub fn read(&self, scratch: &Scratch) -> Result<Bytes> {
+        Ok(scratch.read(&self.extent).map_err(Error::TemporaryFile)?.into())
     }
 }
 
@@ -202,7 +159,8 @@ impl<'a> Writer<'a> {
         totals.has_expiries |= file.has_expiries;
         totals.has_exact_expiries |= file.has_exact_expiries;
         self.block_weight = 0;
-        self.blocks.push(self.scratch.append(first_key, content.into())?);
+        let extent = self.scratch.write(content.into())?;
+        self.blocks.push(Block { first_key, extent });
         Ok(())
     }
 
@@ -218,13 +176,6 @@ impl<'a> Writer<'a> {
         }
         Ok(())
     }
-}
-
-/// Each file has its own key, and never writes an offset twice.
-fn nonce(offset: u64) -> Nonce {
-    let mut nonce = [0; NONCE_LEN];
-    nonce[..8].copy_from_slice(&offset.to_le_bytes());
-    Nonce::assume_unique_for_key(nonce)
 }
 
 fn corrupt(defect: Defect) -> Error {

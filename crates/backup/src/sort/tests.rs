@@ -94,8 +94,8 @@ fn the_temporary_file_has_no_plain_text_and_its_damage_is_detected() {
     };
     let (mut sorter, mut stored) = (Sorter::new(filter, 1, std::env::temp_dir()).unwrap(), Vec::new());
     sorter.add(Change::for_test("a", Some(VALUE), 2).version()).unwrap();
-    sorter.scratch.file.read_to_end(&mut stored).unwrap();
+    sorter.scratch.file().read_to_end(&mut stored).unwrap();
     assert!(!String::from_utf8_lossy(&stored).contains(VALUE));
-    sorter.scratch.file.write_all_at(&[!stored[0]], 0).unwrap();
+    sorter.scratch.file().write_all_at(&[!stored[0]], 0).unwrap();
     assert!(matches!(sorter.finish(1), Err(Error::TemporaryFile(_))));
 }
