@@ -47,7 +47,7 @@ fn take_lookups(fake: &Fake) -> u64 {
     fake.lookups.swap(0, SeqCst)
 }
 
-#[tokio::test]
+#[tokio::test(crate = "crate::virtual_time")]
 async fn a_batch_loads_missing_and_stale_routes_together() {
     let keys = keys(4000, 0);
     let fake = start(false, &Vec::from_iter(keys.iter().step_by(20).cloned())).await;
@@ -58,11 +58,10 @@ async fn a_batch_loads_missing_and_stale_routes_together() {
     fake.replace_replicas(2);
     client.batch_delete(keys.clone()).await.expect("delete");
     let lookups = take_lookups(&fake);
-    // A reload that times out on a busy machine is repeated.
-    assert!((1..=5).contains(&lookups) && fake.pairs().is_empty(), "{lookups}");
+    assert_eq!((lookups, fake.pairs().len()), (1, 0));
 }
 
-#[tokio::test]
+#[tokio::test(crate = "crate::virtual_time")]
 async fn requests_to_a_hung_store_share_their_leader_checks() {
     let keys = keys(100, 0);
     let fake = start(false, &keys).await;
@@ -75,7 +74,7 @@ async fn requests_to_a_hung_store_share_their_leader_checks() {
     assert!(lookups <= 25, "{lookups}");
 }
 
-#[tokio::test]
+#[tokio::test(crate = "crate::virtual_time")]
 async fn a_transaction_loads_its_routes_together() {
     let keys = keys(100, 0);
     let fake = start(true, &keys).await;
@@ -88,7 +87,7 @@ async fn a_transaction_loads_its_routes_together() {
     assert_eq!(take_lookups(&fake), 1);
 }
 
-#[tokio::test]
+#[tokio::test(crate = "crate::virtual_time")]
 async fn scans_range_deletions_and_jobs_load_routes_in_pages() {
     let keys = keys(300, 0);
     let fake = start(false, &keys).await;
@@ -127,7 +126,7 @@ async fn scans_range_deletions_and_jobs_load_routes_in_pages() {
     assert_eq!(routes.region(&keys[0]).await.expect("a region").leader.unwrap().store_id, 2);
 }
 
-#[tokio::test]
+#[tokio::test(crate = "crate::virtual_time")]
 async fn lookups_of_long_keys_stay_within_the_message_limits() {
     let keys = keys(300, 8000);
     let fake = start(false, &keys).await;
@@ -137,7 +136,7 @@ async fn lookups_of_long_keys_stay_within_the_message_limits() {
     assert_eq!(client.warm_up(.., 1000).await.expect("a page above 4 MiB"), 301);
 }
 
-#[tokio::test]
+#[tokio::test(crate = "crate::virtual_time")]
 async fn a_pd_that_lacks_or_denies_batches_is_asked_for_each_region() {
     for code in [Code::Unimplemented, Code::PermissionDenied] {
         let keys = keys(50, 0);

@@ -5,3 +5,4 @@ mod lookups;
 mod raw;
 mod txn;
 mod txn_faults;
+mod virtual_time;

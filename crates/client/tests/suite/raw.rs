@@ -36,7 +36,7 @@ async fn start(options: ClientOptions) -> (Arc<Fake>, RawClient) {
     (fake, client)
 }
 
-#[tokio::test]
+#[tokio::test(crate = "crate::virtual_time")]
 async fn metrics_count_requests() {
     for options in setups() {
         let (fake, client) = start(options.clone()).await;
@@ -100,7 +100,7 @@ fn numbers(pairs: &[Pair]) -> Vec<usize> {
         .collect()
 }
 
-#[tokio::test]
+#[tokio::test(crate = "crate::virtual_time")]
 async fn single_keys() {
     for options in setups() {
         let (fake, client) = start(options.clone()).await;
@@ -122,7 +122,7 @@ async fn single_keys() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(crate = "crate::virtual_time")]
 async fn batches_over_regions() {
     for options in setups() {
         let (fake, client) = filled(options).await;
@@ -140,7 +140,7 @@ async fn batches_over_regions() {
 }
 
 /// The batch is split into concurrent requests, and the fake serves the last one first.
-#[tokio::test]
+#[tokio::test(crate = "crate::virtual_time")]
 async fn last_value_of_a_duplicate_key_wins() {
     for options in setups() {
         let (_fake, client) = start(options).await;
@@ -150,7 +150,7 @@ async fn last_value_of_a_duplicate_key_wins() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(crate = "crate::virtual_time")]
 async fn a_reverse_scan_ends_with_the_empty_key() {
     for options in setups() {
         let (_fake, client) = start(options).await;
@@ -167,6 +167,7 @@ async fn a_reverse_scan_ends_with_the_empty_key() {
     }
 }
 
+/// This test uses real sockets and tasks. It depends on no timer.
 #[tokio::test]
 async fn scans_over_regions_both_ways() {
     for options in setups() {
@@ -211,7 +212,7 @@ async fn scans_over_regions_both_ways() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(crate = "crate::virtual_time")]
 async fn a_reverse_scan_sees_what_was_merged_into_the_region_after_it() {
     for options in setups() {
         let (fake, _) = filled(options.clone()).await;
@@ -234,7 +235,7 @@ async fn a_reverse_scan_sees_what_was_merged_into_the_region_after_it() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(crate = "crate::virtual_time")]
 async fn a_client_that_was_warmed_up_looks_for_no_region() {
     for options in setups() {
         let (fake, _) = filled(options.clone()).await;
@@ -259,7 +260,7 @@ async fn a_client_that_was_warmed_up_looks_for_no_region() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(crate = "crate::virtual_time")]
 async fn ranges_are_removed_and_summed_over_regions() {
     for options in setups() {
         let (fake, client) = filled(options.clone()).await;
@@ -276,7 +277,7 @@ async fn ranges_are_removed_and_summed_over_regions() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(crate = "crate::virtual_time")]
 async fn compare_and_swap_returns_the_previous_value() {
     let (_fake, client) = start(ClientOptions::default()).await;
     let cases = [
@@ -293,7 +294,7 @@ async fn compare_and_swap_returns_the_previous_value() {
     assert_eq!(client.get("swap").await.expect("get"), None);
 }
 
-#[tokio::test]
+#[tokio::test(crate = "crate::virtual_time")]
 async fn compare_and_swap_ignores_the_response_size_limit() {
     let options = ClientOptions {
         answer_bytes_max: 1024,
@@ -311,7 +312,7 @@ async fn compare_and_swap_ignores_the_response_size_limit() {
 }
 
 /// The scan must retry a rejected page, not skip the rest of its region.
-#[tokio::test]
+#[tokio::test(crate = "crate::virtual_time")]
 async fn a_scan_of_large_values_misses_none() {
     for options in setups() {
         let (_fake, client) = start(options).await;
@@ -330,7 +331,7 @@ async fn a_scan_of_large_values_misses_none() {
 }
 
 /// TiKV would store an empty value and report success.
-#[tokio::test]
+#[tokio::test(crate = "crate::virtual_time")]
 async fn compare_and_delete_is_not_sent_to_tikv() {
     let fake = Fake::start(false).await;
     fake.become_tikv();
@@ -350,7 +351,7 @@ async fn compare_and_delete_is_not_sent_to_tikv() {
     assert_eq!(client.get("k").await.expect("get"), Some("v".into()));
 }
 
-#[tokio::test]
+#[tokio::test(crate = "crate::virtual_time")]
 async fn partial_range_deletion_is_undetermined() {
     let (fake, _) = filled(ClientOptions::default()).await;
     let client = RawClient::connect(&[fake.endpoint()], ClientOptions::default())
@@ -367,7 +368,7 @@ async fn partial_range_deletion_is_undetermined() {
     assert_eq!(error.hint(), Hint::Undetermined, "{error:?}");
 }
 
-#[tokio::test]
+#[tokio::test(crate = "crate::virtual_time")]
 async fn leaders_move_and_regions_split_while_clients_write() {
     for options in setups() {
         let (fake, client) = start(options.clone()).await;
@@ -386,7 +387,7 @@ async fn leaders_move_and_regions_split_while_clients_write() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(crate = "crate::virtual_time")]
 async fn hung_store_fails_at_the_deadline() {
     for options in setups() {
         let (fake, client) = start(options).await;
@@ -400,11 +401,11 @@ async fn hung_store_fails_at_the_deadline() {
         fake.lead(&[], 1);
         let write = client.put("k", "w").await.expect_err("no store responds");
         assert_eq!(write.hint(), Hint::Undetermined, "{write:?}");
-        assert!(MonoTime::now().since(began) < Duration::from_secs(5), "two calls of 300 ms");
+        assert_eq!(MonoTime::now().since(began), Duration::from_millis(600));
     }
 }
 
-#[tokio::test]
+#[tokio::test(crate = "crate::virtual_time")]
 async fn stores_stay_cached_while_pd_is_down() {
     for options in setups() {
         let (fake, client) = filled(options.clone()).await;
@@ -422,7 +423,7 @@ async fn stores_stay_cached_while_pd_is_down() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(crate = "crate::virtual_time")]
 async fn requests_move_from_a_hung_store_to_the_new_leader() {
     for options in setups() {
         let (fake, client) = start(options).await;
@@ -430,7 +431,7 @@ async fn requests_move_from_a_hung_store_to_the_new_leader() {
         fake.hung_store.store(1, Ordering::SeqCst);
         let began = MonoTime::now();
         let elect = async {
-            tokio::time::sleep(Duration::from_millis(100)).await;
+            base::runtime::sleep(Duration::from_millis(100)).await;
             fake.lead(&[], 2);
         };
         let (read, written, ()) = tokio::join!(client.get("k"), client.put("k", "w"), elect);
@@ -442,7 +443,7 @@ async fn requests_move_from_a_hung_store_to_the_new_leader() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(crate = "crate::virtual_time")]
 async fn requests_move_from_a_hung_pd_to_the_new_leader() {
     let (fake, client) = start(ClientOptions::default()).await;
     let pd = client.pd();
@@ -457,7 +458,7 @@ async fn requests_move_from_a_hung_pd_to_the_new_leader() {
     assert_eq!(pd.leader_url(), fake.pd_urls()[1]);
 }
 
-#[tokio::test]
+#[tokio::test(crate = "crate::virtual_time")]
 async fn expired_request_is_not_sent() {
     for options in setups() {
         let (fake, client) = start(options).await;
@@ -476,7 +477,7 @@ async fn expired_request_is_not_sent() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(crate = "crate::virtual_time")]
 async fn interrupted_write_is_retried_or_undetermined() {
     for options in setups() {
         let (fake, client) = start(options.clone()).await;
@@ -509,7 +510,7 @@ async fn interrupted_write_is_retried_or_undetermined() {
 
 /// TiKV returns `StaleCommand` for writes applied through a Raft snapshot. Ferrite returns it only for writes that were not
 /// applied.
-#[tokio::test]
+#[tokio::test(crate = "crate::virtual_time")]
 async fn stale_command_from_tikv_is_undetermined() {
     for options in setups() {
         let careful = ClientOptions {
@@ -536,7 +537,7 @@ async fn stale_command_from_tikv_is_undetermined() {
 }
 
 /// A rejection applies only to the last attempt. An earlier one may have succeeded.
-#[tokio::test]
+#[tokio::test(crate = "crate::virtual_time")]
 async fn rejection_after_a_lost_response_is_undetermined() {
     for options in setups() {
         let (fake, client) = start(options).await;
@@ -546,7 +547,7 @@ async fn rejection_after_a_lost_response_is_undetermined() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(crate = "crate::virtual_time")]
 async fn undetermined_swap_is_reported() {
     for options in setups() {
         let (_fake, client) = start(options).await;
@@ -556,7 +557,7 @@ async fn undetermined_swap_is_reported() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(crate = "crate::virtual_time")]
 async fn rejections_are_not_retried() {
     for options in setups() {
         let (fake, client) = start(options).await;
@@ -572,7 +573,7 @@ async fn rejections_are_not_retried() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(crate = "crate::virtual_time")]
 async fn many_callers_share_a_stream() {
     let (fake, client) = start(ClientOptions::default()).await;
     let calls = (0..2000).map(|n| {
@@ -595,7 +596,7 @@ async fn many_callers_share_a_stream() {
     assert!(batches < 2000, "{batches} messages for 4000 requests");
 }
 
-#[tokio::test]
+#[tokio::test(crate = "crate::virtual_time")]
 async fn timestamps_are_unique_and_grow() {
     let (_fake, client) = start(ClientOptions::default()).await;
     let calls = (0..500).map(|_| client.pd().timestamp());
@@ -607,9 +608,8 @@ async fn timestamps_are_unique_and_grow() {
     assert!(together.iter().all(|earlier| *earlier < later));
 }
 
-#[tokio::test]
+#[tokio::test(crate = "crate::virtual_time")]
 async fn a_placement_driver_that_does_not_lead_is_waited_for() {
-    // The deadline also applies to connecting and to the last get.
     let given = Duration::from_secs(2);
     let options = ClientOptions {
         deadline: given,
@@ -626,7 +626,7 @@ async fn a_placement_driver_that_does_not_lead_is_waited_for() {
     assert_eq!(client.get("k").await.expect("get"), None);
 }
 
-#[tokio::test]
+#[tokio::test(crate = "crate::virtual_time")]
 async fn address_errors_are_distinguished() {
     let options = || ClientOptions {
         deadline: Duration::from_millis(200),
@@ -656,7 +656,7 @@ async fn address_errors_are_distinguished() {
     assert!(matches!(error, Error::BadKeyspace { .. }), "{error:?}");
 }
 
-#[tokio::test]
+#[tokio::test(crate = "crate::virtual_time")]
 async fn errors_of_the_placement_driver_have_kinds() {
     let (_fake, client) = start(ClientOptions::default()).await;
     // The fake does not implement lookups by ID. `UNIMPLEMENTED` must not be retried.
@@ -672,7 +672,7 @@ async fn errors_of_the_placement_driver_have_kinds() {
     );
 }
 
-#[tokio::test]
+#[tokio::test(crate = "crate::virtual_time")]
 async fn multi_region_call_backs_off_exponentially() {
     let (fake, client) = start(ClientOptions::default()).await;
     fake.split(b"m", 2);

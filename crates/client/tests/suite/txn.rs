@@ -138,7 +138,7 @@ fn leave_lock(fake: &Fake, keys: &[&'static str], key: &'static str, start_ts: u
     assert!(answer.errors.is_empty(), "{answer:?}");
 }
 
-#[tokio::test]
+#[tokio::test(crate = "crate::virtual_time")]
 async fn all_commit_protocols() {
     for options in setups() {
         let (fake, client) = start(options.clone()).await;
@@ -176,7 +176,7 @@ async fn all_commit_protocols() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(crate = "crate::virtual_time")]
 async fn the_primary_is_committed_first_and_alone_decides() {
     // On TiKV, secondaries also use commit requests.
     let (fake, client) = start_tikv(ClientOptions::default()).await;
@@ -193,7 +193,7 @@ async fn the_primary_is_committed_first_and_alone_decides() {
     assert!(commits[1..].iter().all(|(_, primary)| !primary));
 }
 
-#[tokio::test]
+#[tokio::test(crate = "crate::virtual_time")]
 async fn one_region_is_one_request() {
     let (fake, client) = start_v1().await;
     must_write(&client, TxnOptions::default(), &[("a", "1")]).await;
@@ -203,7 +203,7 @@ async fn one_region_is_one_request() {
     assert!(fake.mvcc().commits.is_empty());
 }
 
-#[tokio::test]
+#[tokio::test(crate = "crate::virtual_time")]
 async fn stores_that_fall_back_get_two_phases() {
     let (fake, client) = start_v1().await;
     fake.mvcc().falls_back = true;
@@ -214,7 +214,7 @@ async fn stores_that_fall_back_get_two_phases() {
     assert!(fake.mvcc().locks().is_empty());
 }
 
-#[tokio::test]
+#[tokio::test(crate = "crate::virtual_time")]
 async fn own_writes_are_seen() {
     for options in setups() {
         let (_fake, client) = start(options).await;
@@ -265,7 +265,7 @@ async fn own_writes_are_seen() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(crate = "crate::virtual_time")]
 async fn scans_go_over_regions_and_pages() {
     for options in setups() {
         let (fake, client) = start(options.clone()).await;
@@ -293,7 +293,7 @@ async fn scans_go_over_regions_and_pages() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(crate = "crate::virtual_time")]
 async fn the_first_to_commit_wins() {
     let (fake, client) = start_v1().await;
     for txn_options in [TxnOptions::default(), TxnOptions::two_phase()] {
@@ -325,7 +325,7 @@ async fn the_first_to_commit_wins() {
 }
 
 /// A transaction takes its start timestamp lazily, so a blind write does not conflict with earlier commits.
-#[tokio::test]
+#[tokio::test(crate = "crate::virtual_time")]
 async fn start_timestamp_is_lazy() {
     let (fake, client) = start_v1().await;
     for txn_options in [TxnOptions::default(), TxnOptions::two_phase()] {
@@ -349,7 +349,7 @@ async fn start_timestamp_is_lazy() {
     assert_eq!(fake.timestamp(), before + 1, "no timestamp was requested");
 }
 
-#[tokio::test]
+#[tokio::test(crate = "crate::virtual_time")]
 async fn inserts_need_the_key_to_be_absent() {
     let (_fake, client) = start_v1().await;
     must_write(&client, TxnOptions::default(), &[("a", "1")]).await;
@@ -373,7 +373,7 @@ async fn inserts_need_the_key_to_be_absent() {
     assert_eq!(must_get(&client, "b").await, None);
 }
 
-#[tokio::test]
+#[tokio::test(crate = "crate::virtual_time")]
 async fn a_reader_passes_a_living_transaction_by_pushing_it() {
     let (fake, client) = start_v1().await;
     must_write(&client, TxnOptions::default(), &[("a", "old"), ("h", "old")]).await;
@@ -394,7 +394,7 @@ async fn a_reader_passes_a_living_transaction_by_pushing_it() {
 }
 
 /// A transaction that holds a lock and meets an older one releases its locks before it waits.
-#[tokio::test]
+#[tokio::test(crate = "crate::virtual_time")]
 async fn younger_transaction_aborts() {
     let (fake, client) = start_with_short_deadline().await;
     leave_locks(&fake, &["h"], 60_000, false);
@@ -411,7 +411,7 @@ async fn younger_transaction_aborts() {
 }
 
 /// Concurrent optimistic transactions on the same keys in different regions must not deadlock.
-#[tokio::test]
+#[tokio::test(crate = "crate::virtual_time")]
 async fn many_optimistic_transactions_on_few_keys() {
     let deadline = Duration::from_secs(30);
     let (fake, client) = start_v1().await;
@@ -446,7 +446,7 @@ async fn many_optimistic_transactions_on_few_keys() {
     assert!(took < deadline / 2, "took {took:?}");
 }
 
-#[tokio::test]
+#[tokio::test(crate = "crate::virtual_time")]
 async fn a_commit_that_was_pushed_takes_a_later_timestamp() {
     let (fake, client) = start_v1().await;
     let floor = now(&client).await.0 + 3;
@@ -455,7 +455,7 @@ async fn a_commit_that_was_pushed_takes_a_later_timestamp() {
     assert!(commit_ts.0 >= floor);
 }
 
-#[tokio::test]
+#[tokio::test(crate = "crate::virtual_time")]
 async fn orphaned_locks_follow_the_primary() {
     for options in setups().into_iter().filter(|options| options.api == Api::V1) {
         let (fake, client) = start(options).await;
@@ -489,13 +489,7 @@ async fn orphaned_locks_follow_the_primary() {
     }
 }
 
-/// Returns true if the deadline passed during a request, which hides the cause of the wait.
-fn is_cut_short(error: &Error) -> bool {
-    let is_in_try = |last: Option<&Error>| matches!(last, None | Some(Error::Rpc { .. }));
-    matches!(error, Error::DeadlineExceeded { last, .. } | Error::Undetermined { last } if is_in_try(last.as_deref()))
-}
-
-#[tokio::test]
+#[tokio::test(crate = "crate::virtual_time")]
 async fn expired_secondary_without_a_primary_is_rolled_back() {
     let (fake, client) = start_with_short_deadline().await;
     let start_ts = fake.timestamp();
@@ -505,13 +499,7 @@ async fn expired_secondary_without_a_primary_is_rolled_back() {
         txn.put("h", "mine").await.expect("put");
         txn.commit().await
     };
-    let mut error = write(client.clone()).await.expect_err("its primary may be on its way");
-    // The deadline usually passes between two attempts, but on a slow machine it can pass during one.
-    for _ in 0..4 {
-        if is_cut_short(&error) {
-            error = write(client.clone()).await.expect_err("its primary may be on its way");
-        }
-    }
+    let error = write(client.clone()).await.expect_err("its primary may be on its way");
     assert!(
         matches!(&error, Error::DeadlineExceeded { last: Some(last), .. } if matches!(**last, Error::Locked { .. })),
         "{error:?}"
@@ -527,7 +515,7 @@ async fn expired_secondary_without_a_primary_is_rolled_back() {
     );
 }
 
-#[tokio::test]
+#[tokio::test(crate = "crate::virtual_time")]
 async fn an_async_commit_that_was_left_is_decided_by_all_its_keys() {
     let (fake, client) = start_v1().await;
     leave_locks(&fake, &["a", "h", "z"], 1000, true);
@@ -565,7 +553,7 @@ async fn an_async_commit_that_was_left_is_decided_by_all_its_keys() {
     assert_eq!(fake.mvcc().records(b"c"), [(start_ts, Record::Rollback)]);
 }
 
-#[tokio::test]
+#[tokio::test(crate = "crate::virtual_time")]
 async fn pessimistic_locks_keep_others_out_and_read_the_latest() {
     let (fake, client) = start_v1().await;
     must_write(&client, TxnOptions::default(), &[("a", "1"), ("h", "1")]).await;
@@ -609,7 +597,7 @@ async fn pessimistic_locks_keep_others_out_and_read_the_latest() {
     assert_eq!(must_get(&client, "a").await, Some("3".into()));
 }
 
-#[tokio::test]
+#[tokio::test(crate = "crate::virtual_time")]
 async fn locks_are_released_with_their_transaction() {
     let (fake, client) = start_v1().await;
     let begin = || async {
@@ -638,7 +626,7 @@ async fn locks_are_released_with_their_transaction() {
     drop(held);
 }
 
-#[tokio::test]
+#[tokio::test(crate = "crate::virtual_time")]
 async fn expired_pessimistic_lock_is_released() {
     let (fake, client) = start_v1().await;
     let start_ts = fake.timestamp();
@@ -666,7 +654,7 @@ async fn expired_pessimistic_lock_is_released() {
     );
 }
 
-#[tokio::test]
+#[tokio::test(crate = "crate::virtual_time")]
 async fn a_lost_answer_does_not_lose_the_outcome() {
     let (fake, client) = start_v1().await;
     for txn_options in [TxnOptions::default(), TxnOptions::two_phase(), TxnOptions::pessimistic()] {
@@ -691,7 +679,7 @@ async fn a_lost_answer_does_not_lose_the_outcome() {
 }
 
 /// A 1PC request succeeds, its response is lost, and the region splits before the retry.
-#[tokio::test]
+#[tokio::test(crate = "crate::virtual_time")]
 async fn a_split_after_a_lost_answer_does_not_lose_the_outcome() {
     for is_async in [true, false] {
         let (fake, client) = start_v1().await;
@@ -716,7 +704,7 @@ async fn a_split_after_a_lost_answer_does_not_lose_the_outcome() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(crate = "crate::virtual_time")]
 async fn unknown_outcome_is_undetermined() {
     let (fake, client) = start_with_short_deadline().await;
     must_write(&client, TxnOptions::default(), &[("a", "0"), ("h", "0")]).await;
@@ -737,7 +725,7 @@ async fn unknown_outcome_is_undetermined() {
     assert_eq!(two_phase.hint(), Hint::Retry, "the second phase never began: {two_phase:?}");
 }
 
-#[tokio::test]
+#[tokio::test(crate = "crate::virtual_time")]
 async fn regions_that_split_and_move_on_the_way() {
     let (fake, client) = start_v1().await;
     must_write(&client, TxnOptions::default(), &[("a", "0"), ("c", "0"), ("h", "0")]).await;
@@ -757,7 +745,7 @@ async fn regions_that_split_and_move_on_the_way() {
     assert_eq!(all, pairs(&[("a", "1"), ("c", "2"), ("e", "2"), ("h", "2")]));
 }
 
-#[tokio::test]
+#[tokio::test(crate = "crate::virtual_time")]
 async fn no_increment_is_lost() {
     for txn_options in [TxnOptions::default(), TxnOptions::two_phase(), TxnOptions::pessimistic()] {
         let (fake, client) = start_v1().await;

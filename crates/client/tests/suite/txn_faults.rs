@@ -16,7 +16,7 @@ async fn start() -> (Arc<Fake>, TxnClient) {
     (fake, client)
 }
 
-#[tokio::test]
+#[tokio::test(crate = "crate::virtual_time")]
 async fn invalid_write_is_not_retried() {
     let (fake, client) = start().await;
     let changes = vec![("refused".into(), Some("v".into()))];
@@ -31,7 +31,7 @@ async fn invalid_write_is_not_retried() {
     assert_eq!(requests, 2, "a prewrite, and its end");
 }
 
-#[tokio::test]
+#[tokio::test(crate = "crate::virtual_time")]
 async fn lost_lock_requires_a_new_transaction() {
     let (fake, client) = start().await;
     let mut txn = client.begin(TxnOptions::pessimistic());
@@ -49,7 +49,7 @@ async fn lost_lock_requires_a_new_transaction() {
 }
 
 /// Otherwise, a store that is waiting for a lock would appear unreachable.
-#[tokio::test]
+#[tokio::test(crate = "crate::virtual_time")]
 async fn lock_wait_ends_before_the_deadline() {
     let (fake, client) = start().await;
     let mut holder = client.begin(TxnOptions::pessimistic());
@@ -66,7 +66,7 @@ async fn lock_wait_ends_before_the_deadline() {
 }
 
 /// The cancelled request may have acquired its lock, so the next one can deadlock.
-#[tokio::test]
+#[tokio::test(crate = "crate::virtual_time")]
 async fn a_lock_after_one_that_was_given_up_is_not_the_first() {
     let (fake, client) = start().await;
     let mut holder = client.begin(TxnOptions::pessimistic());
@@ -74,7 +74,7 @@ async fn a_lock_after_one_that_was_given_up_is_not_the_first() {
     let mut txn = client.begin(TxnOptions::pessimistic());
     let has_asked = async {
         while fake.mvcc().lock_requests.len() < 2 {
-            tokio::time::sleep(Duration::from_millis(5)).await;
+            base::runtime::sleep(Duration::from_millis(5)).await;
         }
     };
     tokio::select! {
@@ -87,7 +87,7 @@ async fn a_lock_after_one_that_was_given_up_is_not_the_first() {
     assert!(!asked[asked.len() - 1].is_first_lock, "{asked:?}");
 }
 
-#[tokio::test]
+#[tokio::test(crate = "crate::virtual_time")]
 async fn a_deadline_of_its_own_holds_for_timestamps_and_collection() {
     let (fake, client) = start().await;
     let safe_point = client.timestamp().await.expect("a timestamp");
@@ -100,7 +100,7 @@ async fn a_deadline_of_its_own_holds_for_timestamps_and_collection() {
 }
 
 /// Locking again would replace a lost lock, and hide other transactions' writes in between.
-#[tokio::test]
+#[tokio::test(crate = "crate::virtual_time")]
 async fn locked_key_is_not_locked_again() {
     let (fake, client) = start().await;
     let mut txn = client.begin(TxnOptions::pessimistic());

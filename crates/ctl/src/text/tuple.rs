@@ -5,7 +5,7 @@ use bytes::Bytes;
 use client::KeyRange;
 use client::tuple::{self, DEPTH_MAX, Element, Tuple};
 
-use super::{Form, excerpt, unescape, unhex};
+use super::{Form, excerpt, unescape};
 
 struct Parser<'a> {
     rest: &'a str,
@@ -91,7 +91,7 @@ impl Parser<'_> {
             let mut digits = self.string()?;
             digits.retain(|digit| *digit != b'-');
             ensure!(self.skip(")"), "a `)` is missing after a UUID");
-            let bytes = <[u8; 16]>::try_from(unhex(&digits)?).ok();
+            let bytes = <[u8; 16]>::try_from(hex::decode(&digits)?).ok();
             bytes.map(Element::Uuid).context("a UUID must have 32 digits")
         } else if self.rest.starts_with(['"', '\'']) {
             Ok(Element::Text(String::from_utf8(self.string()?).context("text is not UTF-8")?))

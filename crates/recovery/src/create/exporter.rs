@@ -14,7 +14,7 @@ use base::runtime;
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, stream};
 use parking_lot::Mutex;
-use proto::ferrite_backup::{self, BackupCheckpoint, ExportRequest, Family, Format, Piece, Span};
+use proto::ferrite_backup::{self, BackupCheckpoint, ExportRequest, Family, Piece, Span};
 use proto::pdpb;
 use tokio::sync::{Notify, Semaphore};
 

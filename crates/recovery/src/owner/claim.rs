@@ -3,7 +3,7 @@
 use backup::directory::Directory;
 use backup::error::Rival;
 use backup::ownership::{Branch, Ownership, Record, Term};
-use backup::{Error, Location, Result, log};
+use backup::{Location, Result, log};
 use base::{Ts, runtime};
 
 use super::{Authors, Owner, Ticket, marks};

@@ -1,5 +1,5 @@
-//! An in-process fake cluster: PD and stores that serve gRPC on loopback from one map, without Raft. Tests move leaders, split
-//! regions and inject failures.
+//! An in-process fake cluster: PD and stores that serve gRPC from one map, without Raft. Tests move leaders, split regions and
+//! inject failures. It listens on loopback, unless the test has [virtual time](crate::virtual_time).
 
 pub mod feed;
 mod pd;
@@ -9,7 +9,6 @@ mod txn_commands;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
-use std::time::Duration;
 
 use base::{ClusterLevel, codec};
 use bytes::Bytes;
@@ -25,6 +24,7 @@ use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::TcpListenerStream;
 use tonic::codegen::BoxStream;
+use tonic::service::Routes;
 use tonic::transport::Server;
 use tonic::{Request, Response, Status, Streaming};
 
@@ -92,15 +92,18 @@ struct State {
 impl Fake {
     /// Three stores and one region, led by store 1.
     pub async fn start(encoded: bool) -> Arc<Fake> {
-        testkit::reserve_core();
-        let mut listeners = Vec::new();
-        for _ in 0..PDS + STORES as usize {
-            listeners.push(TcpListener::bind("127.0.0.1:0").await.expect("a free port"));
+        let (mut addresses, mut listeners) = (Vec::new(), Vec::new());
+        for port in 1..=PDS + STORES as usize {
+            if base::runtime::is_simulated() {
+                addresses.push(format!("fake-{:x}:{port}", base::runtime::random()));
+                listeners.push(None);
+            } else {
+                testkit::reserve_core();
+                let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
+                addresses.push(listener.local_addr().expect("bound").to_string());
+                listeners.push(Some(listener));
+            }
         }
-        let mut addresses: Vec<String> = listeners
-            .iter()
-            .map(|listener| listener.local_addr().expect("bound").to_string())
-            .collect();
         let stores = addresses.split_off(PDS);
         let peers = (1..=STORES)
             .map(|store| metapb::Peer {
@@ -150,18 +153,23 @@ impl Fake {
             busy: AtomicU64::new(0),
             feeds: feeds.into(),
         });
-        for (number, listener) in listeners.into_iter().enumerate() {
-            let (incoming, fake) = (TcpListenerStream::new(listener), fake.clone());
-            let server = match number.checked_sub(PDS) {
-                None => Server::builder().add_service(PdServer::new(FakePd { number, fake })),
+        let addresses = fake.pd_addresses.iter().chain(&fake.addresses);
+        for (number, (address, listener)) in addresses.zip(listeners).enumerate() {
+            let fake = fake.clone();
+            let routes = match number.checked_sub(PDS) {
+                None => Routes::new(PdServer::new(FakePd { number, fake })),
                 Some(index) => {
                     let (store, opened) = (index as u64 + 1, opened.clone());
-                    Server::builder()
-                        .add_service(TikvServer::new(FakeStore { id: store, fake }))
+                    Routes::new(TikvServer::new(FakeStore { id: store, fake }))
                         .add_service(ChangeDataServer::new(FakeFeeds { store, opened }))
                 }
             };
-            tokio::spawn(server.serve_with_incoming(incoming));
+            match listener.map(TcpListenerStream::new) {
+                Some(incoming) => drop(tokio::spawn(
+                    Server::builder().add_routes(routes).serve_with_incoming(incoming),
+                )),
+                None => crate::virtual_time::listen(address, routes),
+            }
         }
         fake
     }
@@ -383,7 +391,7 @@ impl FakeStore {
     async fn disturb(&self, writes: bool) -> Result<(), Status> {
         self.fake.requests.fetch_add(1, Ordering::SeqCst);
         if self.fake.hung_store.load(Ordering::SeqCst) == self.id {
-            tokio::time::sleep(Duration::from_secs(3600)).await;
+            std::future::pending::<()>().await;
         }
         if writes {
             let broken = self

@@ -1,7 +1,5 @@
 //! The transactional commands of a fake store. Each checks the region and then runs on the model.
 
-use std::sync::atomic::Ordering;
-
 use bytes::Bytes;
 use proto::error_code::ErrorCode;
 use proto::kvrpcpb;

@@ -4,7 +4,7 @@ use client::{Applied, Check, ErrorCode, Isolation, Mutation};
 
 use super::*;
 
-#[tokio::test]
+#[tokio::test(crate = "crate::virtual_time")]
 async fn a_batch_runs_as_a_transaction_and_releases_its_locks() {
     for options in setups() {
         let (fake, client) = start_tikv(options).await;
@@ -30,7 +30,7 @@ async fn a_batch_runs_as_a_transaction_and_releases_its_locks() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(crate = "crate::virtual_time")]
 async fn what_the_stores_would_misinterpret_is_rejected() {
     let (_fake, client) = start_tikv(ClientOptions::default()).await;
     let minute = Duration::from_secs(60);
@@ -48,7 +48,7 @@ async fn what_the_stores_would_misinterpret_is_rejected() {
     assert_eq!(unchanged.expect_err("no commit timestamps").hint(), Hint::Refused);
 }
 
-#[tokio::test]
+#[tokio::test(crate = "crate::virtual_time")]
 async fn a_feature_that_tikv_lacks_is_named_and_asks_for_no_upgrade() {
     let (fake, client) = start_tikv(ClientOptions::default()).await;
     let mut guarded = client.begin(TxnOptions::default());

@@ -3,7 +3,7 @@
 use super::*;
 
 /// TiKV would scan the whole region for each such request.
-#[tokio::test]
+#[tokio::test(crate = "crate::virtual_time")]
 async fn secondary_commits_are_batched_only_on_ferrite() {
     const COUNT: u64 = 40;
     for is_tikv in [false, true] {
@@ -32,7 +32,7 @@ async fn secondary_commits_are_batched_only_on_ferrite() {
 }
 
 /// The primary lock of an async commit does not show that it is committed, so the client would wait for it.
-#[tokio::test]
+#[tokio::test(crate = "crate::virtual_time")]
 async fn a_client_knows_the_outcome_of_its_own_large_commit() {
     let (_fake, client) = start_v1().await;
     let mut txn = client.begin(TxnOptions::default());

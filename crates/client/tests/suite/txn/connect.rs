@@ -5,7 +5,7 @@ use client::{ErrorCode, Isolation, Pd, RawClient};
 
 use super::*;
 
-#[tokio::test]
+#[tokio::test(crate = "crate::virtual_time")]
 async fn address_of_a_store_is_reported_as_not_pd() {
     let (_fake, client) = start_v1().await;
     let store = client.pd().store(base::StoreId(1)).await.expect("the store exists").0.address;
@@ -19,7 +19,7 @@ async fn address_of_a_store_is_reported_as_not_pd() {
 }
 
 /// Level 0 stands for the first releases, whose PD reports no level, like TiKV's.
-#[tokio::test]
+#[tokio::test(crate = "crate::virtual_time")]
 async fn no_client_connects_to_a_cluster_below_the_floor() {
     for level in [0, u32::from(ClusterLevel::OLDEST) - 1].map(ClusterLevel::from) {
         let fake = Fake::start(true).await;
@@ -42,7 +42,7 @@ async fn no_client_connects_to_a_cluster_below_the_floor() {
 }
 
 /// The last level is that of a later release.
-#[tokio::test]
+#[tokio::test(crate = "crate::virtual_time")]
 async fn a_client_asks_for_the_level_only_when_it_connects() {
     let newest = ClusterLevel::NEWEST;
     for level in [ClusterLevel::OLDEST, newest, (u32::from(newest) + 1).into()] {

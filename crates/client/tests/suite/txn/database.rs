@@ -10,7 +10,7 @@ async fn open() -> (Arc<Fake>, Database) {
     (fake, db)
 }
 
-#[tokio::test]
+#[tokio::test(crate = "crate::virtual_time")]
 async fn a_run_that_ignores_a_failed_write_fails_without_a_retry() {
     let (_fake, db) = open().await;
     for is_polled in [true, false] {
@@ -30,7 +30,7 @@ async fn a_run_that_ignores_a_failed_write_fails_without_a_retry() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(crate = "crate::virtual_time")]
 async fn a_run_works_in_a_spawned_task() {
     let (_fake, db) = open().await;
     let name = "ada".to_owned();
@@ -46,7 +46,7 @@ async fn a_run_works_in_a_spawned_task() {
     assert_eq!(task.await.expect("no panic").expect("run"), [None, Some(Bytes::from("0"))]);
 }
 
-#[tokio::test]
+#[tokio::test(crate = "crate::virtual_time")]
 async fn a_bad_address_is_a_configuration_error_that_quotes_no_key() {
     for address in ["", "missing.profile", "-----BEGIN PRIVATE KEY-----\nsecret"] {
         let error = client::open(address).await.err().expect(address);

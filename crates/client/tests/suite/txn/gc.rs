@@ -2,7 +2,7 @@
 
 use super::*;
 
-#[tokio::test]
+#[tokio::test(crate = "crate::virtual_time")]
 async fn gc_resolves_locks_up_to_the_safe_point() {
     let (fake, client) = start_v1().await;
     leave_locks(&fake, &["a", "h"], 60_000, false);
@@ -22,7 +22,7 @@ async fn gc_resolves_locks_up_to_the_safe_point() {
     assert_eq!(must_get(&client, "h").await, None);
 }
 
-#[tokio::test]
+#[tokio::test(crate = "crate::virtual_time")]
 async fn gc_stops_at_a_service_safe_point() {
     let (fake, client) = start_tikv(ClientOptions::default()).await;
     let held = now(&client).await;

@@ -9,14 +9,14 @@ async fn must_beat(fake: &Fake) {
         let mut first = None;
         while first.is_none() || ttl() <= first {
             first = first.or_else(ttl);
-            tokio::time::sleep(Duration::from_millis(20)).await;
+            base::runtime::sleep(Duration::from_millis(20)).await;
         }
     };
-    let beaten = tokio::time::timeout(Duration::from_secs(5), beaten).await;
+    let beaten = base::runtime::timeout(Duration::from_secs(5), beaten).await;
     beaten.expect("a heartbeat extends the TTL");
 }
 
-#[tokio::test]
+#[tokio::test(crate = "crate::virtual_time")]
 async fn heartbeats_run_between_calls() {
     let (fake, client) = start_v1().await;
     let mut txn = client.begin(TxnOptions::pessimistic());
@@ -25,7 +25,7 @@ async fn heartbeats_run_between_calls() {
     txn.commit().await.expect("commit");
 }
 
-#[tokio::test]
+#[tokio::test(crate = "crate::virtual_time")]
 async fn heartbeats_run_during_a_blocked_commit() {
     let (fake, client) = start_v1().await;
     let mut txn = client.begin(TxnOptions::default());

@@ -2,7 +2,7 @@
 
 use super::*;
 
-#[tokio::test]
+#[tokio::test(crate = "crate::virtual_time")]
 async fn a_scan_gives_the_latest_of_keys_that_are_locked() {
     let (_fake, client) = start_v1().await;
     let before = [("a", "1"), ("b", "1"), ("h", "1"), ("q", "1")];
@@ -31,7 +31,7 @@ async fn a_scan_gives_the_latest_of_keys_that_are_locked() {
     assert!(txn.exists("c").await.expect("get") && !txn.exists("a").await.expect("get"));
 }
 
-#[tokio::test]
+#[tokio::test(crate = "crate::virtual_time")]
 async fn a_key_that_was_inserted_and_deleted_stays_locked_and_must_be_absent() {
     let (fake, client) = start_v1().await;
     must_write(&client, TxnOptions::default(), &[("there", "1")]).await;
@@ -57,7 +57,7 @@ async fn a_key_that_was_inserted_and_deleted_stays_locked_and_must_be_absent() {
     assert_eq!(committed, ["absent"]);
 }
 
-#[tokio::test]
+#[tokio::test(crate = "crate::virtual_time")]
 async fn a_snapshot_that_has_passed_many_transactions_passes_an_older_one() {
     let (fake, client) = start_with_short_deadline().await;
     let mut living = Vec::new();
@@ -73,7 +73,7 @@ async fn a_snapshot_that_has_passed_many_transactions_passes_an_older_one() {
 }
 
 /// The pessimistic transaction never yields, so each would wait for the other until a lock expires.
-#[tokio::test]
+#[tokio::test(crate = "crate::virtual_time")]
 async fn an_optimistic_commit_yields_to_a_younger_pessimistic_transaction() {
     let (fake, client) = start_v1().await;
     let client = client.with_deadline(Duration::from_secs(60));

@@ -25,7 +25,7 @@ async fn must_abort(client: &TxnClient, txn: Transaction) {
     assert_eq!(must_get(client, "a").await, None);
 }
 
-#[tokio::test]
+#[tokio::test(crate = "crate::virtual_time")]
 async fn commit_fails_after_a_write_timed_out_and_releases_its_locks() {
     let (fake, client) = start_v1().await;
     let (holder, mut writer) = holder_and_writer(&client, LockWait::Deadline).await;
@@ -35,7 +35,7 @@ async fn commit_fails_after_a_write_timed_out_and_releases_its_locks() {
     assert!(fake.mvcc().locks().is_empty());
 }
 
-#[tokio::test]
+#[tokio::test(crate = "crate::virtual_time")]
 async fn commit_fails_after_a_lock_was_cancelled() {
     let (_fake, client) = start_v1().await;
     let (_holder, mut writer) = holder_and_writer(&client, LockWait::Deadline).await;
@@ -43,7 +43,7 @@ async fn commit_fails_after_a_lock_was_cancelled() {
     must_abort(&client, writer).await;
 }
 
-#[tokio::test]
+#[tokio::test(crate = "crate::virtual_time")]
 async fn commit_fails_after_a_write_was_dropped_unpolled() {
     let (_fake, client) = start_v1().await;
     for has_other_write in [false, true] {
@@ -56,7 +56,7 @@ async fn commit_fails_after_a_write_was_dropped_unpolled() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(crate = "crate::virtual_time")]
 async fn repetition_and_savepoint_repair_a_lost_write() {
     let (_fake, client) = start_v1().await;
     let (holder, mut writer) = holder_and_writer(&client, LockWait::Deadline).await;
@@ -71,7 +71,7 @@ async fn repetition_and_savepoint_repair_a_lost_write() {
     assert_eq!(must_get(&client, "h").await, Some("credit".into()));
 }
 
-#[tokio::test]
+#[tokio::test(crate = "crate::virtual_time")]
 async fn commit_succeeds_after_a_rejection() {
     let (_fake, client) = start_v1().await;
     let (_holder, mut writer) = holder_and_writer(&client, LockWait::No).await;

@@ -28,7 +28,7 @@ async fn recover_after_prewrite(fake: &Fake) {
         !mvcc.locks().is_empty() || !mvcc.records(b"h").is_empty()
     };
     while !is_prewritten() {
-        tokio::time::sleep(Duration::from_millis(5)).await;
+        base::runtime::sleep(Duration::from_millis(5)).await;
     }
     fake.hung_store.store(0, Ordering::SeqCst);
 }
@@ -52,7 +52,7 @@ async fn run_with_lost_response(fake: &Fake, client: &TxnClient, txn: TxnOptions
     (result.map(|(count, _)| count), attempts)
 }
 
-#[tokio::test]
+#[tokio::test(crate = "crate::virtual_time")]
 async fn run_retries_conflicts_and_then_locks_in_advance() {
     let (fake, client) = start_v1().await;
     let mut conflicts = 0;
@@ -72,7 +72,7 @@ async fn run_retries_conflicts_and_then_locks_in_advance() {
     assert_eq!(must_get(&client, "h").await.map(|value| value.len()), Some(4));
 }
 
-#[tokio::test]
+#[tokio::test(crate = "crate::virtual_time")]
 async fn a_key_that_is_not_locked_in_advance_still_conflicts() {
     let (_fake, client) = start_v1().await;
     let mut run = client.start_run(RunOptions {
@@ -89,7 +89,7 @@ async fn a_key_that_is_not_locked_in_advance_still_conflicts() {
     assert_eq!(must_get(&client, "a").await, Some("theirs".into()));
 }
 
-#[tokio::test]
+#[tokio::test(crate = "crate::virtual_time")]
 async fn an_error_of_the_function_rolls_back_and_is_not_retried() {
     let (fake, client) = start_v1().await;
     let options = RunOptions {
@@ -107,7 +107,7 @@ async fn an_error_of_the_function_rolls_back_and_is_not_retried() {
     assert!(fake.mvcc().locks().is_empty());
 }
 
-#[tokio::test]
+#[tokio::test(crate = "crate::virtual_time")]
 async fn run_repeats_the_function_after_a_timeout_until_its_deadline() {
     let (fake, client) = start_unary().await;
     fake.busy.store(2, Ordering::SeqCst);
@@ -125,7 +125,7 @@ async fn run_repeats_the_function_after_a_timeout_until_its_deadline() {
     assert_eq!(run.await.expect("the second attempt commits"), 1);
 }
 
-#[tokio::test]
+#[tokio::test(crate = "crate::virtual_time")]
 async fn run_works_in_a_spawned_task() {
     let (_fake, client) = start_v1().await;
     let (key, other) = (String::from("a"), client.clone());
@@ -134,7 +134,7 @@ async fn run_works_in_a_spawned_task() {
     assert_eq!(must_get(&client, "a").await, Some("v".into()));
 }
 
-#[tokio::test]
+#[tokio::test(crate = "crate::virtual_time")]
 async fn a_run_starts_no_attempt_beside_one_that_may_commit() {
     let (_fake, client) = start_v1().await;
     let mut run = client.start_run(RunOptions::default());
@@ -144,7 +144,7 @@ async fn a_run_starts_no_attempt_beside_one_that_may_commit() {
     assert!(run.begin().await.is_err());
 }
 
-#[tokio::test]
+#[tokio::test(crate = "crate::virtual_time")]
 async fn run_does_not_repeat_a_commit_whose_response_was_lost() {
     let check = async |one_phase| {
         let (fake, client) = start_unary().await;
@@ -160,7 +160,7 @@ async fn run_does_not_repeat_a_commit_whose_response_was_lost() {
     tokio::join!(check(true), check(false));
 }
 
-#[tokio::test]
+#[tokio::test(crate = "crate::virtual_time")]
 async fn run_rolls_an_unknown_commit_back_before_it_retries() {
     let (fake, client) = start_unary().await;
     fake.mvcc().falls_back = true;
@@ -173,7 +173,7 @@ async fn run_rolls_an_unknown_commit_back_before_it_retries() {
     );
 }
 
-#[tokio::test]
+#[tokio::test(crate = "crate::virtual_time")]
 async fn run_stops_below_the_safe_point_and_across_a_break() {
     let check = async |has_break: bool| {
         let (fake, client) = start_unary().await;
@@ -189,7 +189,7 @@ async fn run_stops_below_the_safe_point_and_across_a_break() {
     tokio::join!(check(true), check(false));
 }
 
-#[tokio::test]
+#[tokio::test(crate = "crate::virtual_time")]
 async fn another_client_settles_an_async_commit_by_its_secondaries() {
     let (fake, client) = start_unary().await;
     fake.hung_store.store(2, Ordering::SeqCst);
@@ -212,7 +212,7 @@ async fn another_client_settles_an_async_commit_by_its_secondaries() {
     assert_eq!(error.hint(), Hint::Refused);
 }
 
-#[tokio::test]
+#[tokio::test(crate = "crate::virtual_time")]
 async fn a_reader_does_not_wait_for_the_outcome_of_a_transaction_without_a_record() {
     let (fake, client) = start_v1().await;
     let (cluster_id, start_ts) = (client.pd().cluster_id(), client.timestamp().await.expect("a timestamp").0);
@@ -238,7 +238,7 @@ async fn a_reader_does_not_wait_for_the_outcome_of_a_transaction_without_a_recor
     }
 }
 
-#[tokio::test]
+#[tokio::test(crate = "crate::virtual_time")]
 async fn delete_range_is_atomic_and_keeps_history() {
     for (setup, options) in setups()
         .into_iter()
@@ -259,7 +259,7 @@ async fn delete_range_is_atomic_and_keeps_history() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(crate = "crate::virtual_time")]
 async fn commit_fails_after_a_range_deletion_was_dropped() {
     let (_fake, client) = start_v1().await;
     let mut txn = client.begin(TxnOptions::default());

@@ -5,7 +5,7 @@ use client::Isolation;
 use super::*;
 
 /// A conflict in the first page needs no response from the store of the last, because the pages are read one after another.
-#[tokio::test]
+#[tokio::test(crate = "crate::virtual_time")]
 async fn keys_are_validated_in_pages() {
     for (changed, hung_store) in [("a/0", 3), ("z", 0)] {
         let (fake, client) = start_v1().await;
@@ -26,7 +26,7 @@ async fn keys_are_validated_in_pages() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(crate = "crate::virtual_time")]
 async fn the_client_validates_if_the_store_ignores_the_reads() {
     for (changed, commits) in [("a", false), ("b", true)] {
         let (fake, client) = start_v1().await;
@@ -42,7 +42,7 @@ async fn the_client_validates_if_the_store_ignores_the_reads() {
 }
 
 /// The retry falls back to 2PC, whose validation finds the transaction's own writes.
-#[tokio::test]
+#[tokio::test(crate = "crate::virtual_time")]
 async fn a_split_after_a_lost_one_step_commit_does_not_repeat_the_function() {
     let (fake, client) = start_v1().await;
     fake.mvcc().accepts_reads = true;

@@ -67,7 +67,7 @@ async fn watch_after_100(client: &TxnClient, range: impl Into<KeyRange>) -> Watc
     client.watch(range, options).await.expect("watch")
 }
 
-#[tokio::test]
+#[tokio::test(crate = "crate::virtual_time")]
 async fn a_follower_sends_its_kind_and_its_name() {
     let (fake, client) = start_v1().await;
     client.watch_as(cdcpb::Follower::Backup);
@@ -81,7 +81,7 @@ async fn a_follower_sends_its_kind_and_its_name() {
     assert_eq!((sent.follower(), &*sent.name), (cdcpb::Follower::Backup, "backup follow"));
 }
 
-#[tokio::test]
+#[tokio::test(crate = "crate::virtual_time")]
 async fn a_watch_accepts_an_offered_idle_set_and_follows_it() {
     let (fake, client) = start_v1().await;
     let mut watch = watch_after_100(&client, "a".."c").await;
@@ -112,7 +112,7 @@ async fn a_watch_accepts_an_offered_idle_set_and_follows_it() {
     assert_eq!((batch.changes.len(), watch.checkpoint()), (1, Ts(110)));
 }
 
-#[tokio::test]
+#[tokio::test(crate = "crate::virtual_time")]
 async fn watch_of_tikv_joins_both_phases_across_a_leader_change() {
     let (fake, client) = start_tikv(ClientOptions::default()).await;
     let mut watch = watch_after_100(&client, "a".."c").await;
@@ -159,7 +159,7 @@ async fn watch_of_tikv_joins_both_phases_across_a_leader_change() {
     );
 }
 
-#[tokio::test]
+#[tokio::test(crate = "crate::virtual_time")]
 async fn watch_of_tikv_accepts_the_prefix_r_and_empty_rows() {
     let (fake, client) = start_tikv(ClientOptions::default()).await;
     let mut watch = watch_after_100(&client, KeyRange::prefix("row/")).await;
@@ -172,7 +172,7 @@ async fn watch_of_tikv_accepts_the_prefix_r_and_empty_rows() {
     assert_eq!(Vec::from_iter(batch.changes.iter().map(|change| &change.key)), ["row/1"]);
 }
 
-#[tokio::test]
+#[tokio::test(crate = "crate::virtual_time")]
 async fn watch_of_tikv_checks_the_safe_point() {
     let (fake, client) = start_tikv(ClientOptions::default()).await;
     fake.safe_point.store(150, Ordering::SeqCst);
@@ -189,7 +189,7 @@ async fn watch_of_tikv_checks_the_safe_point() {
     assert!(watch.next().await.is_none());
 }
 
-#[tokio::test]
+#[tokio::test(crate = "crate::virtual_time")]
 async fn watch_of_tikv_resolves_abandoned_locks() {
     let (fake, client) = start_tikv(ClientOptions::default()).await;
     leave_locks(&fake, &["d", "q"], 10, false);
@@ -201,15 +201,15 @@ async fn watch_of_tikv_resolves_abandoned_locks() {
     // The lock is outside the watched range, but holds back its region.
     let is_resolved = async {
         while fake.mvcc().locks().iter().any(|(key, _)| key == "d") {
-            tokio::time::sleep(Duration::from_millis(20)).await;
+            base::runtime::sleep(Duration::from_millis(20)).await;
         }
     };
-    tokio::time::timeout(Duration::from_secs(60), is_resolved)
+    base::runtime::timeout(Duration::from_secs(60), is_resolved)
         .await
         .expect("the lock is resolved");
 }
 
-#[tokio::test]
+#[tokio::test(crate = "crate::virtual_time")]
 async fn invalid_watches_are_rejected() {
     let (_fake, client) = start_tikv(ClientOptions::default()).await;
     let future = WatchOptions {
@@ -225,7 +225,7 @@ async fn invalid_watches_are_rejected() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(crate = "crate::virtual_time")]
 async fn watches_share_a_stream_and_survive_its_end() {
     let (fake, client) = start(setups()[2].clone()).await;
     let (mut watch, dropped) = (

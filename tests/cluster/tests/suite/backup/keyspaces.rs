@@ -134,26 +134,43 @@ async fn jobs_on_other_keyspaces_cost_a_tenant_nothing() {
     ctl(&cluster, &format!("backup verify {url}/whole"), 0);
 }
 
+/// Backs up the keyspace `shop` with its snapshot at `ts`, by resuming a backup that seems to have started then.
+async fn back_up_at(cluster: &Cluster, backups: &Backups, url: &str, ts: Ts) {
+    use backup::directory::Directory;
+    use backup::summary::{MANIFEST, STARTED};
+    use proto::ferrite_backup::Manifest;
+
+    let open = |url: &str| Directory::open(backup::Location::parse(url).unwrap()).unwrap();
+    let model = backups.at("model");
+    ctl(cluster, &format!("backup create --to {model} --keyspace shop"), 0);
+    let started = Manifest {
+        snapshot_ts: ts.0,
+        snapshot_time_ms: ts.physical_ms(),
+        finished_ts: 0,
+        pieces: Vec::new(),
+        ..open(&model).read_message(MANIFEST).await.unwrap().0
+    };
+    std::fs::remove_dir_all(model).unwrap();
+    open(url).create_message(STARTED, &started).await.unwrap();
+    ctl(cluster, &format!("backup create --to {url} --keyspace shop"), 0);
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn a_restore_counts_what_clients_can_read_and_revives_on_request() {
     let (cluster, backups) = (Cluster::one(&["--api-version", "v2"]), Backups::new());
     let shop = create(&cluster, "shop").await;
-    let mut ttl = Duration::from_secs(2);
-    let url = loop {
-        let batch = vec![
-            Mutation::put("cart", "old").with_ttl(ttl),
-            Mutation::put("cart-gone", "old").until(1),
-            Mutation::put("z", ""),
-        ];
-        let _has_no_checks = shop.txn.apply(Vec::new(), batch).await.unwrap();
-        shop.raw.put_with_ttl("cart", "old", ttl).await.unwrap();
-        let url = backups.at(&ttl.as_secs().to_string());
-        ctl(&cluster, &format!("backup create --to {url} --keyspace shop"), 0);
-        if (shop.raw_pairs().await.len(), shop.txn_pairs().await.len()) == (1, 2) {
-            break url;
-        }
-        ttl *= 2;
+    let (ttl, url) = (Duration::from_secs(2), backups.at("carts"));
+    let batch = vec![
+        Mutation::put("cart", "old").with_ttl(ttl),
+        Mutation::put("cart-gone", "old").until(1),
+        Mutation::put("z", ""),
+    ];
+    let client::Applied::Committed { commit_ts, .. } = shop.txn.apply(Vec::new(), batch).await.unwrap() else {
+        panic!("the batch has no checks");
     };
+    shop.raw.put_with_ttl("cart", "old", ttl).await.unwrap();
+    // Both carts are live at this snapshot, however long the backup takes.
+    back_up_at(&cluster, &backups, &url, commit_ts).await;
     shop.commit(&[("z", None)]).await;
     wait_until("the expiry", async || {
         shop.raw_pairs().await.is_empty() && shop.txn_pairs().await.is_empty()
