@@ -61,12 +61,14 @@ async fn a_batch_loads_missing_and_stale_routes_together() {
     assert_eq!((lookups, fake.pairs().len()), (1, 0));
 }
 
+/// Checks are shared while one waits for PD. Backoffs make the requests overdue at different times, so PD must be slower than those.
 #[tokio::test(crate = "crate::virtual_time")]
 async fn requests_to_a_hung_store_share_their_leader_checks() {
     let keys = keys(100, 0);
     let fake = start(false, &keys).await;
     let client = connect(&fake).await;
     put(&client, &keys).await;
+    *fake.pd_latency.lock() = Duration::from_millis(200);
     fake.hung_store.store(1, SeqCst);
     fake.replace_replicas(2);
     client.batch_get(keys.clone()).await.expect("get");

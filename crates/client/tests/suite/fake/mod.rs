@@ -9,6 +9,7 @@ mod txn_commands;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::time::Duration;
 
 use base::{ClusterLevel, codec};
 use bytes::Bytes;
@@ -52,6 +53,8 @@ pub struct Fake {
     pub split_at_break: Mutex<Option<&'static [u8]>>,
     /// The index of the PD leader. The other members hang.
     pub pd_leads: AtomicUsize,
+    /// How long PD takes to respond.
+    pub pd_latency: Mutex<Duration>,
     /// PD responds that it is not the leader.
     pub pd_follows: AtomicBool,
     /// The cluster ID that PD reports.
@@ -137,6 +140,7 @@ impl Fake {
             stale_after_write: AtomicBool::new(false),
             split_at_break: Mutex::new(None),
             pd_leads: AtomicUsize::new(0),
+            pd_latency: Mutex::default(),
             pd_follows: AtomicBool::new(false),
             cluster: AtomicU64::new(CLUSTER),
             pd_level: Mutex::new(Some(ClusterLevel::OLDEST)),

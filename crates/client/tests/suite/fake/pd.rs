@@ -18,8 +18,12 @@ pub(super) struct FakePd {
 }
 
 impl FakePd {
-    /// Hangs if this member is not the leader.
+    /// Hangs if this member is not the leader, and otherwise waits for PD's latency.
     async fn maybe_hang(&self) {
+        let latency = *self.fake.pd_latency.lock();
+        if !latency.is_zero() {
+            base::runtime::sleep(latency).await;
+        }
         if self.fake.pd_leads.load(Ordering::SeqCst) != self.number {
             std::future::pending::<()>().await;
         }
