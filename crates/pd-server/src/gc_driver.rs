@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use anyhow::{Context, bail};
-use base::{ClusterLevel, MonoTime, Ts, runtime};
+use base::{MonoTime, Ts, runtime};
 use client::{AbortKind, Api, ClientOptions, GcPolicy, KeyRange, Keyspace, TlsOptions, TxnClient};
 use pd::gc::{Gc, GcStates, Scope, life_time};
 use pd::{ClusterRequest, GcRequest, Handle, Liveness, Reply, Request};
@@ -140,9 +140,7 @@ impl Collector {
     }
 
     async fn age_keyspaces(&self, now: Ts) -> Result<(), pd::Error> {
-        if self.may_batch() {
-            self.age_together(&self.keyspaces_to_age().await?, now).await?;
-        }
+        self.age_together(&self.keyspaces_to_age().await?, now).await?;
         for id in self.keyspaces_to_age().await? {
             self.age(Some(id), now).await?;
         }
@@ -213,25 +211,12 @@ impl Collector {
         due.into_iter()
             .for_each(|(scope, target)| by_target.entry(target).or_default().push(scope));
         for (target, scopes) in by_target {
-            if self.may_batch() {
-                // The shared scope is the first, if it is among them.
-                let (scope, more) = (scopes[0], scopes[1..].iter().flatten().copied().collect());
-                ask(
-                    &self.handle,
-                    Request::Gc(GcRequest::AdvanceGcSafePoints { scope, more, target }),
-                )
-                .await?;
-            } else {
-                for scope in scopes {
-                    ask(&self.handle, Request::Gc(GcRequest::AdvanceGcSafePoint { scope, target })).await?;
-                }
-            }
+            // The shared scope is the first, if it is among them.
+            let (scope, more) = (scopes[0], scopes[1..].iter().flatten().copied().collect());
+            let request = GcRequest::AdvanceGcSafePoints { scope, more, target };
+            ask(&self.handle, Request::Gc(request)).await?;
         }
         Ok(())
-    }
-
-    fn may_batch(&self) -> bool {
-        self.handle.status().cluster_level >= ClusterLevel::V0_6
     }
 
     /// Resolves the locks up to `up_to` that are at or below the txn safe point of their scope. Returns their number.

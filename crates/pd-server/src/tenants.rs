@@ -7,11 +7,10 @@ use std::io;
 use std::pin::pin;
 use std::time::Duration;
 
-use base::{ClusterLevel, runtime};
+use base::runtime;
 use futures::future::{join_all, select_ok};
 use net::addr::strip_scheme;
 use net::tenants::{Caller, Registry};
-use pd::role::Sender;
 use pd::{ClusterRequest, Handle, Liveness, Reply, Request, TenantRequest};
 use proto::ferrite_pd::CreateKeyspace;
 use proto::ferrite_tenant::change::Kind;
@@ -84,14 +83,14 @@ pub(crate) async fn create_keyspace(handle: &Handle, command: CreateKeyspace) ->
 
 /// Applies an admin's change, if the role allows it. Returns the keyspace whose state or configuration it has changed.
 pub(crate) async fn change(handle: &Handle, kind: Kind) -> Result<Option<KeyspaceMeta>, pd::Error> {
-    check_role(handle, &kind, Sender::Admin).await?;
+    check_role(handle, &kind).await?;
     apply(handle, kind).await
 }
 
-async fn check_role(handle: &Handle, kind: &Kind, sender: Sender) -> Result<(), pd::Error> {
+async fn check_role(handle: &Handle, kind: &Kind) -> Result<(), pd::Error> {
     roles(handle)
         .await?
-        .check_change(kind, sender, handle.cluster().0, &handle.status().tenants)
+        .check_change(kind, handle.cluster().0, &handle.status().tenants)
 }
 
 async fn apply(handle: &Handle, kind: Kind) -> Result<Option<KeyspaceMeta>, pd::Error> {
@@ -106,8 +105,7 @@ impl Tenants for TenantService {
         let kind = request.change.and_then(|change| change.kind);
         let mut kind = kind.ok_or_else(|| Status::invalid_argument("this version does not support that change"))?;
         if !request.ignores_role.unwrap_or(false) {
-            let sender = request.ignores_role.map_or(Sender::OlderRelease, |_| Sender::Admin);
-            check_role(&self.handle, &kind, sender).await.map_err(to_status)?;
+            check_role(&self.handle, &kind).await.map_err(to_status)?;
         }
         let nodes = self.nodes().await?;
         if starts_enforcement(&kind, self.handle.status().tenants.enforcement()) {
@@ -180,12 +178,6 @@ impl TenantService {
     }
 
     async fn prepare_revocation(&self, request: &mut RevokeCertificates, caller: &Caller, nodes: &[Node]) -> Result<(), Status> {
-        let supported = self
-            .handle
-            .status()
-            .cluster_level
-            .require(ClusterLevel::V0_6, "revoking certificates");
-        supported.map_err(|error| Status::failed_precondition(error.to_string()))?;
         let query = ConfirmRequest {
             version: 0,
             is_query: true,
@@ -204,7 +196,6 @@ impl TenantService {
             let obstacle = match outcome {
                 Ok(response) if response.obstacle.is_empty() => continue,
                 Ok(response) => format!("{}; see docs/operate/tenants.md", response.obstacle),
-                Err(status) if status.code() == tonic::Code::Unimplemented => "it runs an older release; upgrade it".to_owned(),
                 Err(status) => format!("it does not respond ({}); start or remove it", status.message()),
             };
             return Err(Status::failed_precondition(format!(
@@ -236,10 +227,6 @@ impl TenantService {
     }
 
     async fn confirm_through_stores(&self, target: &str, request: ConfirmRequest) -> Option<ConfirmResponse> {
-        // A store of an older release would confirm in the target's place.
-        if self.handle.status().cluster_level < ClusterLevel::V0_6 {
-            return None;
-        }
         let Ok(Reply::Stores(mut views)) = ask(&self.handle, ClusterRequest::AllStores).await else {
             return None;
         };

@@ -57,7 +57,7 @@ pub type Scope = Option<u32>;
 pub enum GcRequest {
     /// The GC safe point of every scope.
     SafePoints,
-    /// The same without the keyspaces that have the shared one. Stores send it from cluster level 6 on.
+    /// The same without the keyspaces that have the shared one. Stores send this one.
     DistinctSafePoints,
     /// The complete state of every scope.
     States,
@@ -69,12 +69,12 @@ pub enum GcRequest {
         life: Duration,
     },
     /// Ages those of these keyspaces that no client or TiDB holds back, and that have the life time of the first, with
-    /// one command. Requires cluster level 6.
+    /// one command.
     AgeKeyspaces {
         ids: Vec<u32>,
         now: Ts,
     },
-    /// Advances the GC safe points of `scope` and of `more` keyspaces with one command. Requires cluster level 6.
+    /// Advances the GC safe points of `scope` and of `more` keyspaces with one command.
     AdvanceGcSafePoints {
         scope: Scope,
         more: Vec<u32>,
@@ -242,14 +242,6 @@ impl Gc {
         self.pins.values().filter(move |pin| !is_expired(pin, now_seconds))
     }
 
-    /// Advances both safe points towards `target`, as far as the pins allow, and returns the GC safe point. Only older releases
-    /// propose this, but a log may still contain it.
-    pub fn update(&mut self, target: Ts, now_seconds: u64) -> Ts {
-        self.follow_txn(target, now_seconds);
-        self.gc_safe_point = self.gc_safe_point.max(target.min(self.txn_safe_point));
-        self.gc_safe_point
-    }
-
     /// Moves the txn safe point to the command's target, or as near as the pins allow. Errors if the target is behind it.
     pub fn advance_txn(&mut self, command: &AdvanceTxnSafePoint) -> Result<Advanced, Error> {
         let (old, target) = (self.txn_safe_point, Ts(command.target));
@@ -361,7 +353,7 @@ impl Gc {
     }
 
     /// Moves the txn safe point towards `target`, as far as pins allow.
-    fn follow_txn(&mut self, target: Ts, now_seconds: u64) {
+    pub(crate) fn follow_txn(&mut self, target: Ts, now_seconds: u64) {
         self.sweep(now_seconds);
         let pinned = self.pins.values().map(|pin| Ts(pin.ts)).min().unwrap_or(target);
         self.txn_safe_point = self.txn_safe_point.max(target.min(pinned));

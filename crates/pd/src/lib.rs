@@ -44,6 +44,7 @@
 //! | [`state`] | The replicated state |
 //! | [`machine`] | The pure state machine |
 //! | [`oracle`], [`raft`] | The state machine for timestamps; the members' Raft group, its log, and recovery |
+//! | `migrate` | The readers of what older releases have stored |
 //! | [`shell`] | Threads |
 //!
 //! # Invariants
@@ -63,6 +64,7 @@ pub mod gc;
 pub mod injected_bugs;
 pub mod machine;
 pub mod metrics;
+mod migrate;
 pub mod oracle;
 pub mod raft;
 pub mod request;

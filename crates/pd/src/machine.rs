@@ -32,7 +32,7 @@ use crate::schedule::repair::RepairQueue;
 use crate::schedule::settings::Settings;
 use crate::schedule::splits::Splits;
 use crate::state::{State, is_tombstone};
-use crate::upgrade::{self, FEATURE_LEVEL};
+use crate::upgrade;
 use crate::{Error, MemberId};
 
 mod admin;
@@ -325,7 +325,8 @@ impl<T> Machine<T> {
 
     /// Returns true if this member leads an initialized cluster and can serve requests.
     pub fn is_ready(&self) -> bool {
-        self.leads && self.state.cluster.is_some() && self.state.members.contains_key(&MemberId(self.member.id))
+        let is_registered = self.state.members.contains_key(&MemberId(self.member.id));
+        self.leads && self.state.cluster.is_some() && self.state.level >= ClusterLevel::OLDEST && is_registered
     }
 
     /// Returns the membership and the leader.
@@ -338,7 +339,7 @@ impl<T> Machine<T> {
             members: self.state.members.values().cloned().collect(),
             removed: self.removed,
             tenants: self.state.tenants.clone(),
-            cluster_level: self.state.cluster_level(),
+            cluster_level: self.state.level,
         }
     }
 
@@ -381,11 +382,6 @@ impl<T> Machine<T> {
                 None => self.reserve_rejected = true,
             },
             LogEvent::SnapshotRequested => self.take_snapshot(effects),
-            LogEvent::AllUpgraded => {
-                if self.state.feature_level < FEATURE_LEVEL {
-                    self.propose(Command::RaiseFeatureLevel(FEATURE_LEVEL), None, effects);
-                }
-            }
             LogEvent::Removed => {
                 self.removed = true;
                 effects.status_changed = true;
@@ -422,7 +418,7 @@ impl<T> Machine<T> {
             Request::RegisterMember(member, supported) => self.plan_registration(member, supported),
             Request::RemoveMember(id) => Ok(members::plan_removal(id)),
             Request::TransferLeader(to) => self.on_transfer_leader(to, effects).map(Step::Reply),
-            Request::ClusterLevel => Ok(Step::Reply(Reply::ClusterLevel(self.state.cluster_level()))),
+            Request::ClusterLevel => Ok(Step::Reply(Reply::ClusterLevel(self.state.level))),
             Request::RaiseClusterLevel { level, members } => self.plan_raise(level, &members),
             Request::IsBootstrapped => Ok(Step::Reply(Reply::Bootstrapped(self.state.is_bootstrapped()))),
             Request::SplitKeys => Ok(Step::Reply(Reply::SplitKeys(self.split_keys_if_new.clone()))),
@@ -550,12 +546,6 @@ impl<T> Machine<T> {
     }
 
     fn propose(&mut self, command: Command, token: Option<T>, effects: &mut Effects<T>) {
-        let Some(command) = upgrade::restrict(command, self.state.feature_level) else {
-            let reason = "this feature is unavailable until all PD members are upgraded".to_owned();
-            return effects
-                .reply
-                .extend(token.map(|token| (token, Err(Error::Invalid { reason }))));
-        };
         self.proposals += 1;
         let id = ProposalId(self.proposals);
         self.maybe_track_node_change(id, &command);
@@ -654,11 +644,8 @@ impl<T> Machine<T> {
         self.routes = routes::Routes::new(now);
         self.ids = 0..0;
         self.ids_in_flight = false;
+        self.maybe_propose_first_level(effects);
         if !self.state.cluster.is_some() {
-            // The level comes first, so that no request sees a lower one.
-            if self.level_if_new > self.state.cluster_level() {
-                self.propose(Command::RaiseClusterLevel(self.level_if_new.into()), None, effects);
-            }
             let init = record::Init {
                 created_at_seconds: wall.seconds(),
                 ..self.init.clone()

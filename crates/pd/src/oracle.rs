@@ -27,13 +27,13 @@ use base::{ClockMap, MonoTime, Ts, WallTime};
 use proto::ferrite_pd::ReserveTso;
 use proto::ferrite_pd::command::Kind as Command;
 
+use crate::Error;
 use crate::gc::clock::gap_between;
 use crate::injected_bugs::{self, Bug};
 use crate::machine::{Effects, LogEvent, Proposal, ProposalId};
 use crate::request::{Reply, Request};
 use crate::state::State;
 use crate::tso::{self, Tso};
-use crate::{Error, upgrade};
 
 /// The most requests that wait. Further ones are rejected as busy.
 pub const WAITING_MAX: usize = 1 << 16;
@@ -60,7 +60,6 @@ pub struct Oracle<T> {
 /// The part of the replicated state that timestamps depend on.
 struct Committed {
     is_initialized: bool,
-    feature_level: u32,
     bound_ms: u64,
     clock_map: ClockMap,
     /// Decides which jumps a full clock map forgets. It may be out of date.
@@ -73,7 +72,6 @@ impl Committed {
     fn of(state: &State) -> Committed {
         Committed {
             is_initialized: state.cluster.is_some(),
-            feature_level: state.feature_level,
             bound_ms: state.tso_bound_ms,
             clock_map: state.clock_map.clone(),
             safe_point: state.gc.lowest_gc_safe_point(),
@@ -125,7 +123,7 @@ impl<T> Oracle<T> {
                 }
                 LogEvent::Lease { until } => self.lease_until = *until,
                 LogEvent::Refused { proposal, .. } => self.was_refused |= *proposal == self.last_proposal,
-                LogEvent::SnapshotRequested | LogEvent::AllUpgraded | LogEvent::Removed => {}
+                LogEvent::SnapshotRequested | LogEvent::Removed => {}
             }
         }
         if self.has_lease(now) {
@@ -223,9 +221,6 @@ impl<T> Oracle<T> {
         let committed = &mut self.committed;
         match command {
             Some(Command::Init(_)) => committed.is_initialized = true,
-            Some(Command::RaiseFeatureLevel(level) | Command::RaiseClusterLevel(level)) => {
-                committed.feature_level = committed.feature_level.max(*level);
-            }
             Some(Command::ReserveTso(reserve)) => {
                 committed.bound_ms = committed.bound_ms.max(reserve.bound_ms);
                 // After `Leads`, every bound is this leader's own. Before it, the `Tso` is unused and will be replaced.
@@ -249,7 +244,6 @@ impl<T> Oracle<T> {
             let gap = gap_between(self.committed.bound_ms, bound_ms);
             let jumps = tso::encode_jumps(self.tso.unrecorded());
             let command = Command::ReserveTso(ReserveTso { bound_ms, gap, jumps });
-            let command = upgrade::restrict(command, self.committed.feature_level).expect("every level has bounds");
             self.last_proposal.0 += 1;
             let id = self.last_proposal;
             effects.propose.push(Proposal { id, command });

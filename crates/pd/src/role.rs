@@ -26,7 +26,6 @@ use prost::Message;
 use proto::ferrite_backup::{Family, Job, Span, StandbyCheckpoint, SwitchoverCheckpoint};
 use proto::jobs::{Jobs, PROMOTE, STANDBY, SWITCHOVER};
 
-pub use self::admin::Sender;
 pub use self::reasons::{Reason, ReasonKind};
 
 /// Of a primary's address in a message.

@@ -52,7 +52,7 @@ pub struct State {
     pub id_next: u64,
     /// No timestamp at or above this millisecond was issued.
     pub tso_bound_ms: u64,
-    /// The jumps of the TSO. No command depends on them, so a member that ran release 0.3.0 may lack some.
+    /// The jumps of the TSO. No command depends on them.
     pub clock_map: ClockMap,
     /// The default replica count.
     pub max_peer_count: u32,
@@ -66,8 +66,8 @@ pub struct State {
     pub tenants: Arc<Policy>,
     /// The backup schedules, their results and their agents.
     pub backups: Arc<Backups>,
-    /// See [`crate::upgrade`].
-    pub feature_level: u32,
+    /// The formats and commands that the cluster may use. It is below the floor until a leader of this release has raised it.
+    pub level: ClusterLevel,
     /// A timestamp that a replication tool publishes for readers. It only increases.
     pub external_ts: Ts,
 }
@@ -91,7 +91,7 @@ impl Default for State {
             keyspaces: Keyspaces::default(),
             tenants: Arc::default(),
             backups: Arc::default(),
-            feature_level: 0,
+            level: ClusterLevel::from(0),
             external_ts: Ts::default(),
         }
     }
@@ -102,9 +102,10 @@ impl State {
         !self.first_regions.is_empty()
     }
 
-    /// The formats and commands that the cluster may use.
-    pub fn cluster_level(&self) -> ClusterLevel {
-        self.feature_level.into()
+    /// Returns true if PD gives out no address for `store`. That is so until a store has registered again after PD has moved, or
+    /// after the cluster has left the store's release behind.
+    pub fn withholds_address(&self, store: &Store) -> bool {
+        self.unconfirmed_stores.contains(&StoreId(store.id)) || upgrade::is_older_than(store, ClusterLevel::OLDEST)
     }
 
     /// Returns the etcd write that publishes the txn safe point of `scope`, unless etcd is up to date.
@@ -136,7 +137,7 @@ impl State {
                 return answer.map(|answer| Reply::Etcd(Box::new(answer)));
             }
             Command::RaiseFeatureLevel(level) | Command::RaiseClusterLevel(level) => {
-                self.feature_level = self.feature_level.max(*level);
+                self.level = self.level.max((*level).into());
             }
             Command::SetExternalTs(ts) => self.set_external_ts(Ts(*ts))?,
             Command::Tenants(c) => return self.change_tenants(c),
@@ -212,10 +213,10 @@ impl State {
             Schedule::HideTombstones(_) => return Ok(self.hide_tombstones()),
             _ => return self.scheduling.apply(kind).map(|()| Reply::Done),
         };
-        let store = StoreId(store);
+        let (store, allows_cleanup) = (StoreId(store), self.allows_cleanup_of_tombstones());
         let known = self.stores.get_mut(&store).ok_or(Error::StoreNotFound { store })?;
-        // A removed store can be taken off the leader lists. Members of level 0 reject that.
-        let is_cleanup = self.feature_level >= 1 && matches!(kind, Schedule::AdmitLeaders(_) | Schedule::RevokeLeaders(_));
+        // A removed store can be taken off the leader lists.
+        let is_cleanup = allows_cleanup && matches!(kind, Schedule::AdmitLeaders(_) | Schedule::RevokeLeaders(_));
         if is_tombstone(known) && !is_cleanup {
             return Err(Error::StoreTombstone { store });
         }
@@ -259,8 +260,8 @@ impl State {
     fn put_store_unchecked(&mut self, store: Option<&Store>) -> Result<Reply, Error> {
         let mut store = store.cloned().unwrap_or_default();
         check_store(&store)?;
-        if upgrade::is_older_than(&store, self.cluster_level()) {
-            let reason = upgrade::too_old(&format!("store {}", store.id), self.cluster_level());
+        if self.compares_store_levels() && upgrade::is_older_than(&store, self.level) {
+            let reason = upgrade::too_old(&format!("store {}", store.id), self.level);
             return Err(Error::Invalid { reason });
         }
         self.check_enforces_tenants(&store)?;
@@ -285,7 +286,7 @@ impl State {
         Ok(Reply::Done)
     }
 
-    /// No command depends on the marks, so a member that ran release 0.3.0 may have older ones or none.
+    /// No command depends on the marks.
     fn raise_mark(&mut self, update: Option<&Store>) {
         if let Some(update) = update
             && let Some(known) = self.stores.get_mut(&StoreId(update.id))
@@ -361,7 +362,7 @@ impl State {
             etcd: Some(self.etcd.to_record()),
             keyspaces: self.keyspaces.to_record(),
             keyspace_id_next: self.keyspaces.id_next(),
-            feature_level: self.feature_level,
+            feature_level: self.level.into(),
             external_ts: self.external_ts.0,
             tenants: (self.tenants.version > 0).then(|| Policy::clone(&self.tenants)),
             backups: (*self.backups != Backups::default()).then(|| Backups::clone(&self.backups)),
@@ -409,14 +410,14 @@ impl State {
             keyspaces: Keyspaces::from_record(record.keyspaces, record.keyspace_id_next),
             tenants: Arc::new(record.tenants.unwrap_or_default()),
             backups: Arc::new(record.backups.unwrap_or_default()),
-            feature_level: record.feature_level,
+            level: record.feature_level.into(),
             external_ts: Ts(record.external_ts),
         }
     }
 }
 
 /// Returns true if the command only records how far a store has synced its Raft log. It has the form of a registration without an
-/// address, which release 0.3.0 can read and rejects, so it needs no cluster level.
+/// address.
 pub(crate) fn is_mark_update(command: &Command) -> bool {
     let is_bare = |store: &Store| store.address.is_empty() && store.ferrite_log_mark.is_some();
     matches!(command, Command::PutStore(put) if put.store.as_ref().is_some_and(is_bare))

@@ -1,7 +1,7 @@
 //! Enforces the order of the module groups that the crate documentation lists.
 
 /// A top-level module may use itself and the layers before its own. `MemberId` is defined in the crate root.
-const LAYERS: [&[&str]; 9] = [
+const LAYERS: [&[&str]; 10] = [
     &["etcd", "tokens", "upgrade", "metrics", "injected_bugs", "MemberId"],
     &["error"],
     &["cluster", "tso"],
@@ -10,6 +10,7 @@ const LAYERS: [&[&str]; 9] = [
     &["state"],
     &["machine"],
     &["oracle", "raft"],
+    &["migrate"],
     &["shell"],
 ];
 

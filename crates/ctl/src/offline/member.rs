@@ -70,7 +70,7 @@ fn settings_digest(state: &pd::State) -> String {
     let mut settings = pd::State::default();
     (settings.scheduling, settings.keyspaces) = (state.scheduling.clone(), state.keyspaces.clone());
     (settings.tenants, settings.etcd) = (state.tenants.clone(), state.etcd.clone());
-    (settings.max_peer_count, settings.feature_level) = (state.max_peer_count, state.feature_level);
+    (settings.max_peer_count, settings.level) = (state.max_peer_count, state.level);
     let crc = crc::Crc::<u64>::new(&crc::CRC_64_XZ);
     format!("{:016x}", crc.checksum(&settings.to_record().encode_to_vec()))
 }

@@ -17,7 +17,7 @@ use tracing::debug;
 const TIMEOUT: Duration = Duration::from_secs(30);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Returns the ranges that may have locks of transactions up to `max_ts`. A store that fails, or runs 0.2.0, excludes nothing.
+/// Returns the ranges that may have locks of transactions up to `max_ts`. A store that fails excludes nothing.
 pub async fn to_scan(dialer: &Dialer, cluster_id: u64, stores: &[Store], max_ts: Ts) -> Vec<KeyRange> {
     let responses = join_all(stores.iter().map(|store| ask(dialer, cluster_id, store, max_ts))).await;
     let mut lock_free = Vec::new();

@@ -15,7 +15,6 @@ use pd::Handle;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::regions::hex;
 use super::stores::date;
 use super::{Json, Page, bad_request, done, error_response, number, parameters, parse_body, unescape};
 use crate::distribute::{self, Job, Ranges, Rule};
@@ -91,7 +90,8 @@ async fn list(State(handle): State<Handle>) -> Page {
 }
 
 fn job_json(job: &Job) -> Value {
-    let range = |(start, end): &(Vec<u8>, Vec<u8>)| json!({ "start-key": hex(start), "end-key": hex(end) });
+    let range =
+        |(start, end): &(Vec<u8>, Vec<u8>)| json!({ "start-key": hex::encode_upper(start), "end-key": hex::encode_upper(end) });
     let mut page = json!({
         "job-id": job.id,
         "alias": job.alias,

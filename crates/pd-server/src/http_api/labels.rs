@@ -19,7 +19,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::scheduling::{change_schedule, scheduling};
-use super::{Json, Page, bad_request, done, lower_hex, null_as_default, of_hex, parse_body};
+use super::{Json, Page, bad_request, done, null_as_default, of_hex, parse_body};
 
 const RULE_TYPE: &str = "key-range";
 
@@ -173,7 +173,8 @@ fn rule_json(rule: &LabelRule) -> Value {
         0 => json!({ "key": label.key, "value": label.value }),
         ttl => json!({ "key": label.key, "value": label.value, "ttl": format!("{ttl}s") }),
     };
-    let range = |range: &LabelRange| json!({ "start_key": lower_hex(&range.start_key), "end_key": lower_hex(&range.end_key) });
+    let range =
+        |range: &LabelRange| json!({ "start_key": hex::encode(&range.start_key), "end_key": hex::encode(&range.end_key) });
     json!({
         "id": rule.id,
         "index": rule.index,

@@ -136,15 +136,9 @@ fn null_as_default<'de, D: Deserializer<'de>, T: Default + Deserialize<'de>>(des
     Option::deserialize(deserializer).map(Option::unwrap_or_default)
 }
 
-fn lower_hex(key: &[u8]) -> String {
-    key.iter().map(|byte| format!("{byte:02x}")).collect()
-}
-
 fn of_hex(text: &[u8]) -> Result<Bytes, Response> {
-    let digits: Option<Vec<u32>> = text.iter().map(|digit| char::from(*digit).to_digit(16)).collect();
-    let digits = digits.filter(|digits| digits.len() % 2 == 0);
-    let digits = digits.ok_or_else(|| bad_request("keys must be hexadecimal"))?;
-    Ok(digits.chunks(2).map(|pair| (pair[0] * 16 + pair[1]) as u8).collect())
+    let key = hex::decode(text).map_err(|_| bad_request("keys must be hexadecimal"))?;
+    Ok(key.into())
 }
 
 fn status(started: WallTime, commit: &str) -> Value {

@@ -26,7 +26,7 @@ use serde_json::{Value, json};
 
 use super::regions::{look_up, peer};
 use super::scheduling::{change_schedule, scheduling};
-use super::{Json, Page, ask, bad_request, lower_hex, mismatch, not_found, null_as_default, of_hex, parameters, parse_body};
+use super::{Json, Page, ask, bad_request, mismatch, not_found, null_as_default, of_hex, parameters, parse_body};
 
 const ROLES: [(Role, &str); 4] = [
     (Role::Voter, "voter"),
@@ -375,8 +375,8 @@ fn rule_json(rule: &PlacementRule) -> Value {
         "id": rule.id,
         "index": rule.index,
         "override": rule.overrides,
-        "start_key": lower_hex(&rule.start_key),
-        "end_key": lower_hex(&rule.end_key),
+        "start_key": hex::encode(&rule.start_key),
+        "end_key": hex::encode(&rule.end_key),
         "role": name_of(&ROLES, rule.role()),
         "is_witness": false,
         "count": rule.count,

@@ -14,7 +14,7 @@ use pd::{Handle, RegionInfo};
 use proto::ferrite_tenant::Access;
 use serde_json::{Value, json};
 
-use super::regions::{EMPTY_BYTES, hex};
+use super::regions::EMPTY_BYTES;
 use super::{Json, Page, error_response, number, parameters};
 use crate::walk::Walk;
 
@@ -78,11 +78,15 @@ async fn holes(State(handle): State<Handle>) -> Page {
     let (mut holes, mut next) = (Vec::new(), Some(Bytes::new()));
     for_all(handle, |info| {
         let (start, end) = (&info.region.start_key, &info.region.end_key);
-        holes.extend(next.take().filter(|next| next < start).map(|next| [hex(&next), hex(start)]));
+        holes.extend(
+            next.take()
+                .filter(|next| next < start)
+                .map(|next| [hex::encode_upper(&next), hex::encode_upper(start)]),
+        );
         next = Some(end.clone()).filter(|end| !end.is_empty());
     })
     .await?;
-    holes.extend(next.map(|next| [hex(&next), String::new()]));
+    holes.extend(next.map(|next| [hex::encode_upper(&next), String::new()]));
     Ok(Json(json!(holes)))
 }
 

@@ -50,8 +50,8 @@ pub(super) fn region(info: &RegionInfo) -> Value {
     let down = |down: &pd::DownPeer| json!({ "peer": peer(&down.peer), "down_seconds": down.down_seconds });
     json!({
         "id": info.region.id,
-        "start_key": hex(&info.region.start_key),
-        "end_key": hex(&info.region.end_key),
+        "start_key": hex::encode_upper(&info.region.start_key),
+        "end_key": hex::encode_upper(&info.region.end_key),
         "epoch": { "conf_ver": epoch.conf_ver, "version": epoch.version },
         "peers": info.region.peers.iter().map(peer).collect::<Vec<_>>(),
         "leader": peer(&info.leader),
@@ -74,11 +74,6 @@ pub(super) fn peer(peer: &Peer) -> Value {
         PeerRole::DemotingVoter => "DemotingVoter",
     };
     json!({ "id": peer.id, "store_id": peer.store_id, "role": peer.role, "role_name": role, "is_learner": peer.role() == PeerRole::Learner })
-}
-
-/// Formats a key as TiKV's PD does: in upper-case hexadecimal, without a prefix.
-pub(super) fn hex(key: &[u8]) -> String {
-    key.iter().map(|byte| format!("{byte:02X}")).collect()
 }
 
 /// Streams up to `limit` regions for which `keep` returns true.

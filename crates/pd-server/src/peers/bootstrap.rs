@@ -28,13 +28,13 @@ use super::transport::{connect, endpoint};
 use crate::service::forward::FORWARD_HOST_HEADER;
 
 /// The pause between polling rounds.
-pub(super) const PAUSE: Duration = Duration::from_millis(200);
+pub const PAUSE: Duration = Duration::from_millis(200);
 /// The pause between checks of a registered member's record.
 const RECONCILE_INTERVAL: Duration = Duration::from_secs(1);
 /// The timeout of one request. A membership change takes a few disk writes.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 /// The number of rounds between log lines about missing members.
-pub(super) const LOG_EVERY: u32 = 25;
+pub const LOG_EVERY: u32 = 25;
 
 /// How a new member finds its group.
 #[derive(Clone, Debug)]
@@ -57,18 +57,24 @@ impl Bootstrap {
     }
 }
 
-/// Returns the initial log of `me`, whose directory is empty. Waits for the other members indefinitely.
+/// Returns the initial log of `me`, whose directory is empty, and the responses that have determined it. Waits for the other members
+/// indefinitely.
 ///
 /// `cluster` is that of the store in the same data directory, if there is one. The result is then `None` if no listed member
 /// belongs to that cluster.
-pub async fn initial_log(mode: &Bootstrap, me: &Member, cluster: Option<ClusterId>, dialer: &Dialer) -> Option<Stored> {
+pub async fn initial_log(
+    mode: &Bootstrap,
+    me: &Member,
+    cluster: Option<ClusterId>,
+    dialer: &Dialer,
+) -> Option<(Stored, Vec<HelloAnswer>)> {
     if matches!(mode, Bootstrap::Single) && cluster.is_none() {
-        return Some(Stored::founding(MemberId(me.id), vec![me.clone()]));
+        return Some((Stored::founding(MemberId(me.id), vec![me.clone()]), Vec::new()));
     }
     for round in 0_u32.. {
         let responses = hello(&mode.urls(dialer), me, dialer).await;
         if let Some(stored) = decide(mode, me, cluster, &responses) {
-            return Some(stored);
+            return Some((stored, responses.into_iter().filter_map(|(_, response)| response).collect()));
         }
         if cluster.is_some_and(|cluster| is_lost(cluster, &responses)) {
             return None;
@@ -95,7 +101,7 @@ pub async fn initial_log(mode: &Bootstrap, me: &Member, cluster: Option<ClusterI
 }
 
 /// Returns the level of the cluster that `founders` are creating: the highest that all of them support. A founder that does not
-/// respond may run release 0.3.0, so the cluster then starts at that level.
+/// respond may run the previous release, so the cluster then starts at that level.
 pub async fn founding_level(founders: &[Member], me: &Member, dialer: &Dialer) -> ClusterLevel {
     let others = founders.iter().filter(|founder| founder.id != me.id);
     let urls: Vec<String> = others.filter_map(|founder| founder.peer_urls.first().cloned()).collect();
@@ -104,7 +110,8 @@ pub async fn founding_level(founders: &[Member], me: &Member, dialer: &Dialer) -
         let responses = hello(&urls, me, dialer).await;
         if responses.iter().all(|(_, response)| response.is_some()) || MonoTime::now() >= deadline {
             let supported = |(_, response): (_, Option<HelloAnswer>)| response.unwrap_or_default().supported_level.into();
-            return responses.into_iter().map(supported).fold(ClusterLevel::NEWEST, Ord::min);
+            let lowest = responses.into_iter().map(supported).fold(ClusterLevel::NEWEST, Ord::min);
+            return lowest.max(ClusterLevel::OLDEST);
         }
         tokio::time::sleep(PAUSE).await;
     }
@@ -119,7 +126,7 @@ fn is_lost(cluster: ClusterId, responses: &[(String, Option<HelloAnswer>)]) -> b
 }
 
 /// Sends `Hello` to all URLs except this member's own.
-pub(super) async fn hello(urls: &[String], me: &Member, dialer: &Dialer) -> Vec<(String, Option<HelloAnswer>)> {
+pub async fn hello(urls: &[String], me: &Member, dialer: &Dialer) -> Vec<(String, Option<HelloAnswer>)> {
     let requests = urls.iter().filter(|url| !me.peer_urls.contains(url)).map(|url| async move {
         let call = async {
             let mut client = connect(url, dialer).await.ok()?;

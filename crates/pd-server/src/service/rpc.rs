@@ -120,7 +120,7 @@ impl Pd for PdService {
         let to_response = fill!(Reply::Ids { first, count } => {
             AllocIdResponse { id: first + count - 1, count: count as u32, header: None }
         });
-        // Older stores send no count, which means one.
+        // TiKV's clients may send no count, which means one.
         self.answer(
             header,
             Request::AllocIds {

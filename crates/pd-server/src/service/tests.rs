@@ -36,17 +36,6 @@ fn must_fail(header: Option<ResponseHeader>, kind: ErrorType) -> String {
     error.message
 }
 
-/// Waits until the bootstrapped member accepts commands of the current feature level.
-pub(crate) async fn wait_for_feature_level(pd: &TestPd) {
-    let kind = Some(proto::ferrite_pd::schedule::Kind::LabelPatch(Default::default()));
-    let probe = pd::ClusterRequest::Schedule(proto::ferrite_pd::Schedule { kind });
-    let deadline = MonoTime::now() + std::time::Duration::from_secs(60);
-    while let Err(error) = ask(pd.pd.handle(), probe.clone()).await {
-        assert!(MonoTime::now() < deadline, "{error}");
-        tokio::time::sleep(std::time::Duration::from_millis(10)).await;
-    }
-}
-
 async fn must_start() -> (TestPd, PdClient<Channel>) {
     let pd = TestPd::start().await;
     let mut client = pd.client().await;

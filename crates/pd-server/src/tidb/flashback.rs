@@ -1,13 +1,12 @@
-//! Makes `FLASHBACK CLUSTER` fail early for a tenant, and while a store is too old for it.
+//! Makes `FLASHBACK CLUSTER` fail early for a tenant.
 //!
 //! By the time TiDB calls a store, it is read-only and its job cannot be cancelled. Its first step is to read the scheduling
-//! settings, which it does for nothing else. TiDB 7.5 cannot be recognized, and keeps retrying until the upgrade ends. As a
-//! tenant, it fails at its second step, which pauses merges.
+//! settings, which it does for nothing else. TiDB 7.5 cannot be recognized, and fails at its second step, which pauses merges.
 
 use axum::extract::{Request, State};
-use axum::http::{Method, StatusCode};
+use axum::http::Method;
 use axum::middleware::Next;
-use axum::response::{IntoResponse, Response};
+use axum::response::Response;
 use net::tenants::Caller;
 use pd::{ClusterRequest, Handle, Reply};
 
@@ -26,18 +25,12 @@ pub(super) async fn reject_early(State(handle): State<Handle>, request: Request,
     next.run(request).await
 }
 
-/// A follower cannot ask for the stores or the settings. It forwards the request, and the leader checks it.
+/// A follower cannot ask for the settings. It forwards the request, and the leader checks it.
 async fn check(handle: &Handle, caller: &Caller, is_from_tidb: bool) -> Result<(), Response> {
     // If merges are paused already, the second step changes nothing, and would succeed.
     if caller.is_tenant() && (is_from_tidb || are_merges_paused(handle).await) {
         let lacks = "read these settings, which FLASHBACK CLUSTER requires";
         return crate::access::require(caller, "GET /pd/api/v1/config/schedule", lacks, |_| false);
-    }
-    if is_from_tidb
-        && let Ok(Reply::Stores(views)) = ask(handle, ClusterRequest::AllStores).await
-        && let Err(reason) = pd::upgrade::check_flashback(views.iter().map(|view| &view.store))
-    {
-        return Err((StatusCode::BAD_REQUEST, reason).into_response());
     }
     Ok(())
 }

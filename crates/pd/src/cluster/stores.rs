@@ -16,11 +16,11 @@ use crate::{Error, upgrade};
 /// Long enough for a machine to reboot, but short enough that a second failure in this time is unlikely.
 pub const DOWN_AFTER: Duration = Duration::from_secs(30 * 60);
 
-/// The address of an [unconfirmed](crate::State::unconfirmed_stores) store on the wire, where clients would reject an empty one.
+/// Stands for a [withheld](crate::State::withholds_address) address on the wire, where clients would reject an empty one.
 /// Nothing can listen on port 0, so they treat the store as down.
 pub const UNKNOWN_ADDRESS: &str = "0.0.0.0:0";
 
-/// Returns false for an unconfirmed store, whether it comes from a [`StoreView`] or from the wire.
+/// Returns false if PD withholds the address of `store`, in a [`StoreView`] or on the wire.
 pub fn has_address(store: &Store) -> bool {
     !store.address.is_empty() && store.address != UNKNOWN_ADDRESS
 }
@@ -53,7 +53,7 @@ pub enum Liveness {
     Down,
 }
 
-/// The values of `slow_score` in a heartbeat, on TiKV's scale. Release 0.3.0 sends zero.
+/// The values of `slow_score` in a heartbeat, on TiKV's scale.
 pub const SCORE_HEALTHY: u64 = 1;
 pub const SCORE_SLOW: u64 = 80;
 pub const SCORE_HUNG: u64 = 100;
@@ -70,7 +70,7 @@ pub enum DiskCondition {
 }
 
 impl DiskCondition {
-    /// A store is busy if it is almost full or stopping. Release 0.3.0 is busy only when it stops.
+    /// A store is busy if it is almost full or stopping.
     pub fn of(stats: &StoreStats) -> DiskCondition {
         match stats.slow_score {
             0 => DiskCondition::Healthy,

@@ -13,7 +13,7 @@
 //! That is correct only if the store has applied the previous response, which it shows with consecutive sequence numbers. After any
 //! other number, both sides start over: the response has all allowances, and the store reports all its regions again. This one rule
 //! covers lost and late messages, a restarted store and a new leader. A retry gets a new number, or the leader could not tell which
-//! of two responses the store has applied. Below cluster level 6, stores send no number.
+//! of two responses the store has applied. A request without a number only reads the policy.
 //!
 //! # Example
 //!
@@ -36,7 +36,6 @@ use bytes::Bytes;
 use proto::ferrite_tenant::{Policy, RegionSpace, SyncRequest, SyncResponse, Usage};
 use proto::keyspacepb::KeyspaceMeta;
 
-pub use self::accounts::Layout;
 use self::accounts::{Accounts, Rates};
 use self::policy::History;
 use super::space::Spaces;
@@ -47,9 +46,6 @@ const RATES_EXPIRE: Duration = Duration::from_secs(5);
 const WARM_UP: Duration = Duration::from_secs(10);
 /// How long it waits for a store that is still reporting its regions.
 const WARM_UP_MAX: Duration = Duration::from_secs(60);
-/// A store without sequence numbers is asked to measure this many keyspaces per interval, in turn.
-const MEASURED_MAX: usize = 32;
-const MEASURE_INTERVAL: Duration = Duration::from_secs(10);
 /// A store starts over if more of its parts are replaced between two reports.
 const REPLACED_MAX: usize = 256;
 
@@ -76,20 +72,17 @@ struct StoreUsage {
     rates: BTreeMap<u32, Rates>,
     /// The start keys of the store's parts that others have replaced since the last response.
     replaced: Vec<Bytes>,
-    /// Without sequence numbers: the space of all the store's replicas, when it next measures keyspaces, and the first of them.
-    space: BTreeMap<u32, u64>,
-    measure_at: MonoTime,
-    measure_from: usize,
 }
 
 impl UsageReports {
-    /// Catches up with the replicated state. Call it before the other methods. Without a change, it takes constant time.
-    pub fn follow(&mut self, policy: &Arc<Policy>, keyspaces: &[KeyspaceMeta], layout: Layout) {
+    /// Catches up with the replicated state, which has `stores` stores that are not removed. Call it before the other methods.
+    /// Without a change, it takes constant time.
+    pub fn follow(&mut self, policy: &Arc<Policy>, keyspaces: &[KeyspaceMeta], stores: usize) {
         // Even a deleted keyspace stays in the list.
         if keyspaces.len() != self.accounts.ids().len() {
             keyspaces.iter().for_each(|keyspace| self.accounts.open(keyspace.id));
         }
-        self.accounts.set_layout(layout);
+        self.accounts.set_stores(stores);
         for (keyspace, quota) in self.history.advance(policy) {
             self.accounts.set_quota(keyspace, quota);
         }
@@ -103,11 +96,6 @@ impl UsageReports {
                 store.set_rates(BTreeMap::new(), &mut self.accounts);
                 // The store still holds the shares that it got for those rates.
                 store.sequence = 0;
-            }
-            if !is_kept {
-                for (keyspace, bytes) in &store.space {
-                    self.accounts.replace_replicas(*keyspace, Some(*bytes), None);
-                }
             }
             is_kept
         });
@@ -133,11 +121,7 @@ impl UsageReports {
         } else {
             accounts.ids().iter().filter_map(allowance).collect()
         };
-        let measure = match (is_numbered, is_incremental) {
-            (true, true) => &accounts.ids()[store.keyspaces..],
-            (true, false) => accounts.ids(),
-            (false, _) => store.take_turn(now, accounts.ids()),
-        };
+        let measure = &accounts.ids()[if is_incremental { store.keyspaces } else { 0 }..];
         (store.revision, store.keyspaces) = (accounts.revision(), accounts.ids().len());
         let (replaced, policy) = (take(&mut store.replaced), self.history.current());
         let edits = if is_numbered {
@@ -197,7 +181,7 @@ impl UsageReports {
             WARM_UP
         };
         let complete = self.stores.values().filter(|store| store.is_complete).count();
-        if now.since(*self.first_report.get_or_insert(now)) >= wait || complete >= self.accounts.layout().stores {
+        if now.since(*self.first_report.get_or_insert(now)) >= wait || complete >= self.accounts.stores() {
             self.accounts.end_warm_up();
         }
     }
@@ -206,17 +190,8 @@ impl UsageReports {
 impl StoreUsage {
     /// Returns the keyspaces that have requests in this report or in the previous one.
     fn record(&mut self, report: &[Usage], accounts: &mut Accounts) -> BTreeSet<u32> {
-        let mut rates = BTreeMap::new();
-        for usage in report {
-            if !accounts.has(usage.keyspace) {
-                continue;
-            }
-            rates.insert(usage.keyspace, Rates::of(usage));
-            if self.sequence == 0 {
-                let old = self.space.insert(usage.keyspace, usage.space_bytes);
-                accounts.replace_replicas(usage.keyspace, old, Some(usage.space_bytes));
-            }
-        }
+        let known = report.iter().filter(|usage| accounts.has(usage.keyspace));
+        let rates = known.map(|usage| (usage.keyspace, Rates::of(usage))).collect();
         self.set_rates(rates, accounts)
     }
 
@@ -228,15 +203,5 @@ impl StoreUsage {
         }
         self.rates = rates;
         touched
-    }
-
-    fn take_turn<'a>(&mut self, now: MonoTime, keyspaces: &'a [u32]) -> &'a [u32] {
-        if now < self.measure_at {
-            return &[];
-        }
-        let (start, end) = (self.measure_from, keyspaces.len().min(self.measure_from + MEASURED_MAX));
-        self.measure_from = if end == keyspaces.len() { 0 } else { end };
-        self.measure_at = now + MEASURE_INTERVAL;
-        &keyspaces[start..end]
     }
 }

@@ -6,7 +6,7 @@
 //! Gaps measure how long the cluster has run, so they include downtime. To convert between timestamps and times, use the jumps
 //! of [`base::ClockMap`] instead.
 
-use base::clock_map::{Jump, JumpCause, LARGE_JUMP_MS};
+use base::clock_map::LARGE_JUMP_MS;
 use base::{Ts, WallTime};
 use proto::ferrite_pd::TsoGap;
 
@@ -52,19 +52,6 @@ impl Gaps {
             self.0.remove(0);
         }
         self.0.push(gap);
-    }
-
-    /// The recoveries of PD, for a state that release 0.3.0 has written without jumps. A gap lacks the time of its recovery. Its
-    /// start is that time, unless the TSO was ahead already.
-    pub fn recoveries(&self) -> Vec<Jump> {
-        let is_recovery = |gap: &&TsoGap| gap.to_ms.checked_sub(gap.from_ms) == Some(RECOVERY_SKIP_MS);
-        let jump = |gap: &TsoGap| Jump {
-            from_ms: gap.from_ms,
-            to_ms: gap.to_ms,
-            time: WallTime(gap.from_ms),
-            cause: JumpCause::Recovery,
-        };
-        self.0.iter().filter(is_recovery).map(jump).collect()
     }
 
     /// The timestamp that was current `age_ms` of running time before `now`.

@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use base::{ClusterLevel, Ts, WallTime};
+use base::{Ts, WallTime};
 use proto::ferrite_pd::command::Kind as Command;
 use proto::ferrite_pd::{self as record, Pin};
 use proto::ferrite_raft::SafePoints;
@@ -33,7 +33,6 @@ pub(crate) struct Planner<'a> {
     pub etcd: &'a Etcd,
     pub tenants: &'a Policy,
     pub tso_bound_ms: u64,
-    pub feature_level: u32,
 }
 
 /// How a valid GC request is served: with a command, or immediately with the given result.
@@ -65,13 +64,6 @@ impl Planner<'_> {
                 return Ok(Decision::SafePoints(gc_safe_points(
                     &self.gc_states(now_seconds).only_distinct(),
                 )));
-            }
-            GcRequest::AgeKeyspaces { .. } | GcRequest::AdvanceGcSafePoints { .. }
-                if ClusterLevel::from(self.feature_level) < ClusterLevel::V0_6 =>
-            {
-                return Err(invalid(
-                    "advancing several keyspaces at once requires cluster level 6".to_owned(),
-                ));
             }
             GcRequest::AgeKeyspaces { ids, now } => return Ok(self.plan_joint_aging(ids, now, now_seconds)),
             GcRequest::AdvanceGcSafePoints { scope, more, target } => Command::AdvanceGcSafePoint(record::AdvanceGcSafePoint {
@@ -180,7 +172,6 @@ impl Planner<'_> {
         let states = &self.scopes.keyspaces;
         match scope {
             Some(id) if id > keyspaces::ID_MAX => Err(invalid(format!("keyspace id {id} exceeds {}", keyspaces::ID_MAX))),
-            Some(_) if self.feature_level == 0 => Ok(None),
             Some(id) if states.len() >= keyspaces::COUNT_MAX && !states.contains_key(&id) => Err(invalid(format!(
                 "keyspace {id} cannot have its own GC state: {} keyspaces already do",
                 states.len()
@@ -252,7 +243,7 @@ impl Planner<'_> {
         let Some(life) = life else {
             return self.scopes.shared.txn_safe_point;
         };
-        // BR, TiCDC and earlier releases protect all keyspaces with a service safe point in the shared scope.
+        // BR and TiCDC protect all keyspaces with a service safe point in the shared scope.
         let pins = self.scopes.shared.live_pins(now_seconds).map(|pin| Ts(pin.ts));
         pins.fold(self.scopes.gaps.before(now, life.as_millis() as u64), Ts::min)
     }

@@ -7,7 +7,7 @@ use base::Ts;
 use proto::ferrite_pd as record;
 
 use super::clock::Gaps;
-use super::{Advanced, GC_WORKER, Gc, Scope, ServiceSafePoint, is_global};
+use super::{Advanced, GC_WORKER, Gc, Scope, ServiceSafePoint};
 use crate::Error;
 
 /// The GC part of the replicated state.
@@ -139,14 +139,6 @@ impl Scopes {
         let lowest = self.of_mut(command.keyspace).put_service(&command)?;
         self.drop_legacy_pin(command.keyspace, &name, command.now_seconds);
         Ok(lowest)
-    }
-
-    /// Release 0.1.0 stored the pins of all keyspaces in the shared scope. A keyspace that renews or deletes one takes it along.
-    fn drop_legacy_pin(&mut self, scope: Scope, name: &str, now_seconds: u64) -> Option<record::Pin> {
-        scope?;
-        let is_legacy = |pin: &record::Pin| pin.name == name && !pin.scoped && !is_global(pin);
-        let has_legacy_pin = self.shared.pins().any(is_legacy);
-        has_legacy_pin.then(|| self.shared.drop_pin(name, now_seconds))?
     }
 
     /// Records a gap of the TSO. No TTL runs during a gap.

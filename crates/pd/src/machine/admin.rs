@@ -157,12 +157,11 @@ impl<T> Machine<T> {
             value: setting.get(permanent),
             until_seconds: 0,
         };
-        let is_available = |setting: &&Setting| upgrade::has_setting(setting.name, self.state.feature_level);
         Reply::Scheduling(Box::new(record::SchedulingAnswer {
             scheduling: Some(scheduling.to_record()),
             schedulers: SCHEDULERS.map(state).into(),
             rules: scheduling.rule_records(self.state.max_peer_count),
-            settings: SETTINGS.iter().filter(is_available).map(value).collect(),
+            settings: SETTINGS.iter().map(value).collect(),
         }))
     }
 

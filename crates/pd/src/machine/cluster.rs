@@ -108,7 +108,7 @@ impl<T> Machine<T> {
         let mut view = self
             .heartbeats
             .view(now, store, self.regions.load(id), self.settings.down_after());
-        if self.state.unconfirmed_stores.contains(&id) {
+        if self.state.withholds_address(store) {
             view.store.address.clear();
             view.store.peer_address.clear();
             view.store.status_address.clear();
@@ -140,7 +140,11 @@ impl<T> Machine<T> {
 
     fn on_store_heartbeat(&mut self, now: MonoTime, wall: WallTime, mut stats: StoreStats) -> Result<Reply, Error> {
         let store = StoreId(stats.store_id);
-        self.live_store(store)?;
+        if upgrade::is_older_than(self.live_store(store)?, ClusterLevel::OLDEST) {
+            // It was cut off or paused while the cluster was upgraded, and so has not registered again.
+            let reason = upgrade::too_old(&format!("store {store}"), self.state.level);
+            return Err(Error::Invalid { reason });
+        }
         stats
             .ferrite_links
             .retain(|link| self.live_store(StoreId(link.store_id)).is_ok());

@@ -17,7 +17,6 @@ impl<T> Machine<T> {
             etcd: &self.state.etcd,
             tenants: &self.state.tenants,
             tso_bound_ms: self.state.tso_bound_ms,
-            feature_level: self.state.feature_level,
         };
         Ok(match planner.plan(wall, request)? {
             Decision::Propose(command) => Step::Propose(*command),

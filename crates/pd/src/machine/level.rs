@@ -8,13 +8,25 @@
 //! **Why it is safe.** A store registers before it serves, and the log orders that registration and the command. If the
 //! registration is first, the leader has applied it, and rejects the request. Otherwise every member rejects the registration. An
 //! older PD member stops at the command if it receives it, and the other members ignore its messages in any case.
+//!
+//! A cluster below the floor is the exception: its leader raises it to [`ClusterLevel::OLDEST`] unasked, and serves nothing before.
+//! A member starts on such data only once it has found that the old release has stopped everywhere.
 
 use super::*;
 use crate::cluster::regions::invalid_reason;
 
 impl<T> Machine<T> {
+    /// Proposes the level at which a new leader can serve, unless the cluster has it. This is the leader's first proposal.
+    pub(super) fn maybe_propose_first_level(&mut self, effects: &mut Effects<T>) {
+        let is_new = !self.state.cluster.is_some();
+        let level = if is_new { self.level_if_new } else { ClusterLevel::OLDEST };
+        if level > self.state.level {
+            self.propose(Command::RaiseClusterLevel(level.into()), None, effects);
+        }
+    }
+
     pub(super) fn plan_raise(&self, level: ClusterLevel, verified: &BTreeSet<MemberId>) -> Result<Step, Error> {
-        if level <= self.state.cluster_level() {
+        if level <= self.state.level {
             return Ok(Step::Reply(Reply::Done));
         }
         if level > ClusterLevel::NEWEST {
@@ -39,7 +51,7 @@ impl<T> Machine<T> {
 
     /// Fails unless a member whose binary supports the levels up to `supported` may register now.
     pub(super) fn check_member_level(&self, name: &str, supported: ClusterLevel) -> Result<(), Error> {
-        let level = self.state.cluster_level();
+        let level = self.state.level;
         if supported < level {
             let reason = upgrade::too_old(&format!("PD member {name}"), level);
             return Err(Error::MembershipRejected { reason });

@@ -39,8 +39,6 @@ pub enum LogEvent {
     Refused { proposal: ProposalId, error: crate::Error },
     /// The group needs a snapshot of the machine's current state.
     SnapshotRequested,
-    /// This member leads, and every member supports [`FEATURE_LEVEL`](crate::upgrade::FEATURE_LEVEL).
-    AllUpgraded,
     /// This member was removed from the group.
     Removed,
 }

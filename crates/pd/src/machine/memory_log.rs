@@ -64,7 +64,7 @@ impl MemoryLog {
                 proposal: None,
                 command: Some(command.clone()),
             }));
-            events.extend([LogEvent::Leads, LogEvent::AllUpgraded]);
+            events.push(LogEvent::Leads);
             events.push(LogEvent::Lease {
                 until: MonoTime(u64::MAX),
             });

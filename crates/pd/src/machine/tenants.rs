@@ -5,7 +5,6 @@ use proto::ferrite_tenant::{Change, DescribeResponse, Enforcement, Policy, Prior
 use proto::keyspacepb::KeyspaceState;
 
 use super::*;
-use crate::cluster::usage::Layout;
 use crate::request::TenantRequest;
 
 /// From a second to ten years.
@@ -26,7 +25,7 @@ impl<T> Machine<T> {
         self.update_usage(now);
         Ok(match request {
             TenantRequest::Change(kind) => {
-                check_quotas(&kind, self.state.cluster_level())?;
+                check_quotas(&kind)?;
                 Step::Propose(command(kind))
             }
             TenantRequest::Describe => Step::Reply(Reply::Tenants(Box::new(self.describe_tenants()))),
@@ -71,31 +70,23 @@ impl<T> Machine<T> {
     }
 
     fn update_usage(&mut self, now: MonoTime) {
-        let (layout, state) = (self.layout(), &self.state);
-        self.usage.follow(&state.tenants, state.keyspaces.tail(0), layout);
+        let state = &self.state;
+        let stores = state.serving_stores().count();
+        self.usage.follow(&state.tenants, state.keyspaces.tail(0), stores);
         let is_serving = |store| state.stores.get(&store).is_some_and(|store| !is_tombstone(store));
         self.usage.retain_stores(now, is_serving);
-    }
-
-    fn layout(&self) -> Layout {
-        Layout {
-            stores: self.state.serving_stores().count(),
-            replicas: self.state.max_peer_count as usize,
-            has_region_reports: self.state.cluster_level() >= ClusterLevel::V0_4,
-        }
     }
 }
 
 /// Checks the GC life times and the priorities that a change sets.
-fn check_quotas(change: &Kind, level: ClusterLevel) -> Result<(), Error> {
+fn check_quotas(change: &Kind) -> Result<(), Error> {
     let check = |life_ms: u64, priority: i32| {
-        let reason = match level.require(ClusterLevel::V0_6, "a keyspace's GC life time or priority") {
-            Err(error) if (life_ms, priority) != (0, 0) => error.to_string(),
-            _ if life_ms > 0 && !GC_LIFE_TIMES_MS.contains(&life_ms) => {
-                format!("invalid GC life time {life_ms}ms: expected 0, or 1s to 3650d")
-            }
-            _ if Priority::try_from(priority).is_err() => format!("unknown priority {priority}"),
-            _ => return Ok(()),
+        let reason = if life_ms > 0 && !GC_LIFE_TIMES_MS.contains(&life_ms) {
+            format!("invalid GC life time {life_ms}ms: expected 0, or 1s to 3650d")
+        } else if Priority::try_from(priority).is_err() {
+            format!("unknown priority {priority}")
+        } else {
+            return Ok(());
         };
         Err(Error::Invalid { reason })
     };

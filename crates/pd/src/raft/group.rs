@@ -34,7 +34,7 @@
 //! **Why it is safe.** A member that has this entry on disk also has a commit index that covers the removal. A quorum of the
 //! remaining members has it, so none of them needs the removed member again.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use base::{ClusterLevel, MonoTime};
@@ -57,7 +57,6 @@ use self::storage::Storage;
 use crate::MemberId;
 use crate::injected_bugs::{self, Bug};
 use crate::raft::log::{Error, HardState, LogEvent, Proposal, ProposalId, Snapshot, Stored, Write};
-use crate::upgrade::FEATURE_LEVEL;
 
 mod fork;
 mod levels;
@@ -157,10 +156,10 @@ pub struct Group {
     /// The same for responses. A member that receives nothing still asks for votes.
     last_response: BTreeMap<u64, u64>,
     transfer_probe: Option<transfer::Probe>,
-    /// The feature level of the applied state.
-    feature_level: u32,
-    /// The level that each member last reported.
-    member_levels: BTreeMap<u64, u32>,
+    /// The cluster level of the applied state.
+    level: ClusterLevel,
+    /// The members whose last message came from a release that is too old.
+    too_old: BTreeSet<u64>,
     /// This leader may have a lease.
     lease_allowed: bool,
     /// The lease renewals in flight: their numbers and start times.
@@ -187,8 +186,6 @@ struct Role {
     leads: bool,
     /// It has received [`LogEvent::Leads`].
     announced: bool,
-    /// It has received [`LogEvent::AllUpgraded`].
-    reported_upgrade: bool,
 }
 
 impl Group {
@@ -238,8 +235,8 @@ impl Group {
             last_seen: BTreeMap::new(),
             last_response: BTreeMap::new(),
             transfer_probe: None,
-            feature_level: stored.snapshot.state.feature_level,
-            member_levels: BTreeMap::new(),
+            level: stored.snapshot.state.feature_level.into(),
+            too_old: BTreeSet::new(),
             lease_allowed: false,
             asked: VecDeque::new(),
             renewal_count: 0,
@@ -274,7 +271,6 @@ impl Group {
         }
         self.collect_ready(now, &mut fx);
         self.attach_lineage(&mut fx);
-        self.maybe_report_upgrade(&mut fx);
         fx
     }
 
@@ -515,7 +511,8 @@ impl Group {
             return;
         };
         let (from, to) = (wire.from.map_or(0, |peer| peer.id), wire.to.map_or(0, |peer| peer.id));
-        if to != self.me.0 || from == 0 || !self.admit_level(from, feature_level) || !self.check_for_fork(from, &wire, fx) {
+        if to != self.me.0 || from == 0 || !self.admit_level(from, feature_level.into()) || !self.check_for_fork(from, &wire, fx)
+        {
             return;
         }
         if wire.is_tombstone {

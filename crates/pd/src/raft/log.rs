@@ -15,8 +15,7 @@ use crate::MemberId;
 pub use crate::machine::{LogEvent, Proposal, ProposalId};
 
 pub mod file;
-mod frame;
-mod old;
+pub(crate) mod frame;
 
 /// A member's identity. It is fixed once the member has joined a group.
 #[derive(Clone, Debug, Default, PartialEq)]

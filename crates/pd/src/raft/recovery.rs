@@ -144,12 +144,7 @@ pub fn rebuild_from_store(member: MemberId, seen: Seen, max_peer_count: u32, now
         txn_safe_point: seen.safe_point.0,
         max_peer_count,
         keyspace_id_next: keyspaces.id_next(),
-        // The lower feature levels rise by themselves, as far as the new members allow.
-        feature_level: if seen.level > ClusterLevel::V0_3 {
-            seen.level.into()
-        } else {
-            0
-        },
+        feature_level: seen.level.into(),
         ..record::State::default()
     };
     // The member registers its name and addresses once it leads.
@@ -297,7 +292,7 @@ mod tests {
         };
         let seen = |regions| Seen {
             cluster: ClusterId(7),
-            level: ClusterLevel::V0_4,
+            level: ClusterLevel::NEWEST,
             regions,
             id: 500,
             ts: Ts::compose(9_000, 3),
@@ -314,7 +309,7 @@ mod tests {
             [10, 14]
         );
         assert!(state.is_bootstrapped() && state.cluster == ClusterId(7));
-        assert_eq!(state.cluster_level(), ClusterLevel::V0_4);
+        assert_eq!(state.level, ClusterLevel::NEWEST);
         assert!(state.keyspaces.id_next() > 70_000);
         assert_eq!(state.gc.lowest_gc_safe_point(), Ts(40));
         assert!(state.id_next > 500 && state.tso_bound_ms >= 9_000 + RECOVERY_SKIP_MS);

@@ -10,22 +10,9 @@ use super::injected_bugs::{self, Bug};
 use super::{Entry, Extent, Role, Roles};
 use crate::Error;
 
-/// Who asks for a change.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Sender {
-    Admin,
-    /// An admin or a follower of a release before 0.6.0, which send the same requests.
-    OlderRelease,
-}
-
 impl Roles {
     /// Fails if `change` belongs in another cluster. `cluster_id` and `policy` are this cluster's.
-    pub fn check_change(&self, change: &Kind, sender: Sender, cluster_id: u64, policy: &Policy) -> Result<(), Error> {
-        // An older follower stores a record without a link before its first change.
-        let is_older_standby = |entry: &Entry| entry.role == Role::Standby && entry.state.link.is_none();
-        if sender == Sender::OlderRelease && self.entries.iter().any(is_older_standby) {
-            return Ok(());
-        }
+    pub fn check_change(&self, change: &Kind, cluster_id: u64, policy: &Policy) -> Result<(), Error> {
         // A keyspace can follow another one of the same cluster. Revoking all grants of a name then reaches both.
         let is_unscoped = matches!(change, Kind::Revoke(list) if list.grants.iter().all(|grant| grant.scope.is_none()));
         let mut missed = self

@@ -193,28 +193,23 @@ fn only_the_changes_that_belong_in_the_primary_are_rejected() {
         ..linked(false, false)
     };
     let (old, all) = (StandbyCheckpoint::default(), "revoke grant other quota state create");
-    for (jobs, sender, expected) in [
-        (standby(None, &linked(true, false)), Sender::Admin, all),
-        (standby(None, &linked(true, false)), Sender::OlderRelease, all),
-        (standby(None, &linked(true, true)), Sender::Admin, "state create"),
-        (standby(None, &old), Sender::Admin, all),
-        (standby(None, &old), Sender::OlderRelease, "create"),
-        (standby(Some(SHOP), &old), Sender::Admin, ""),
-        (standby(Some(SHOP), &carrying), Sender::Admin, "revoke"),
-        (fenced(None, &old, 9), Sender::OlderRelease, all),
-        (fenced(Some(SHOP), &old, 9), Sender::Admin, "revoke grant quota"),
+    for (jobs, expected) in [
+        (standby(None, &linked(true, false)), all),
+        (standby(None, &linked(true, true)), "state create"),
+        (standby(None, &old), all),
+        (standby(Some(SHOP), &old), ""),
+        (standby(Some(SHOP), &carrying), "revoke"),
+        (fenced(None, &old, 9), all),
+        (fenced(Some(SHOP), &old, 9), "revoke grant quota"),
     ] {
         let roles = roles(&jobs);
         let checked = changes
             .iter()
-            .map(|(name, change)| (*name, roles.check_change(change, sender, 1, &policy)));
+            .map(|(name, change)| (*name, roles.check_change(change, 1, &policy)));
         let checked = checked.chain([("create", roles.check_new_keyspace())]);
         let rejected = Vec::from_iter(checked.filter_map(|(name, outcome)| outcome.is_err().then_some(name)));
-        assert_eq!(rejected.join(" "), expected, "{sender:?} {jobs:?}");
+        assert_eq!(rejected.join(" "), expected, "{jobs:?}");
     }
     let within_cluster_7 = roles(&standby(Some(SHOP), &carrying));
-    assert_eq!(
-        within_cluster_7.check_change(&changes[0].1, Sender::Admin, 7, &policy),
-        Ok(())
-    );
+    assert_eq!(within_cluster_7.check_change(&changes[0].1, 7, &policy), Ok(()));
 }

@@ -28,7 +28,7 @@ impl InlinePd {
         let (sender, tasks) = mpsc::channel();
         let machine = Machine::new(options, State::from_record(state), index);
         handle.inbox.start(machine, sender);
-        handle.inbox.push_log(vec![LogEvent::Leads, LogEvent::AllUpgraded]);
+        handle.inbox.push_log(vec![LogEvent::Leads]);
         let mut pd = InlinePd { handle, tasks, index };
         pd.tick();
         pd

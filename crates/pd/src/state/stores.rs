@@ -73,8 +73,8 @@ impl State {
     }
 }
 
-/// Safety checks depend on the first two labels, and clients choose their protocol by `engine`. This list must stay as it is in
-/// release 0.3.0, so that all members apply a patch identically. [`crate::stores::is_reserved_label`] has the full list.
+/// Safety checks depend on the first two labels, and clients choose their protocol by `engine`. This list must not change,
+/// because a patch in the log has to give the same result in every release. [`crate::stores::is_reserved_label`] has the full list.
 fn is_reserved(key: &str) -> bool {
     [API_LABEL, leases::LABEL, "engine"].contains(&key)
 }

@@ -1,7 +1,4 @@
 //! Applies changes of grants, quotas and the states of keyspaces (RFC 18).
-//!
-//! Invariant: while the policy restricts anything, every store that has not been removed has [`STORE_LEVEL_TENANTS`]. A change
-//! is rejected otherwise, and so is the registration of an older store.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -19,7 +16,6 @@ use proto::metapb::Store;
 use super::{State, is_tombstone};
 use crate::Error;
 use crate::request::Reply;
-use crate::upgrade::{STORE_LEVEL_TENANTS, store_level};
 
 /// Every node holds all grants in memory, and receives them after each change.
 const GRANTS_MAX: usize = 16_384;
@@ -38,7 +34,7 @@ impl State {
             .as_ref()
             .ok_or_else(|| invalid("this version does not support that change"))?;
         if !matches!(kind, Kind::PatchConfig(_)) {
-            self.serving_stores().try_for_each(check_level)?;
+            self.check_stores_know_tenants()?;
         }
         let mut policy = Policy::clone(&self.tenants);
         let mut changed = None;
@@ -73,12 +69,6 @@ impl State {
         policy.version = change.now_ms.max(policy.version + 1);
         self.tenants = Arc::new(policy);
         Ok(Reply::Keyspaces(changed.into_iter().collect()))
-    }
-
-    /// Rejects a store that would ignore the policy.
-    pub(super) fn check_enforces_tenants(&self, store: &Store) -> Result<(), Error> {
-        let is_restrictive = self.tenants.enforcement() == Enforcement::On || !self.tenants.keyspaces.is_empty();
-        if is_restrictive { check_level(store) } else { Ok(()) }
     }
 
     pub(crate) fn serving_stores(&self) -> impl Iterator<Item = &Store> {
@@ -299,16 +289,6 @@ fn order(grant: &Grant) -> (&str, u8, u32, &[u8]) {
         Some(Scope::Prefix(prefix)) => (&grant.name, 2, 0, prefix),
         Some(Scope::EtcdPrefix(prefix)) => (&grant.name, 3, 0, prefix),
     }
-}
-
-fn check_level(store: &Store) -> Result<(), Error> {
-    if store_level(store) >= STORE_LEVEL_TENANTS {
-        return Ok(());
-    }
-    Err(invalid(format!(
-        "store {} at {} runs a release that does not enforce grants, quotas and the states of keyspaces: upgrade it",
-        store.id, store.address
-    )))
 }
 
 fn invalid(reason: impl Into<String>) -> Error {

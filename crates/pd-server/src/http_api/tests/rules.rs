@@ -23,7 +23,6 @@ async fn must_reject(routes: &Router, path: &str, body: Value, text: &str) {
 
 pub(super) async fn upgraded() -> (TestPd, Router) {
     let (pd, routes) = three_regions().await;
-    crate::service::tests::wait_for_feature_level(&pd).await;
     (pd, routes)
 }
 

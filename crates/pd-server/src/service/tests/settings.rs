@@ -4,8 +4,7 @@ use super::*;
 
 #[tokio::test]
 async fn the_external_timestamp_only_advances_and_is_not_in_the_future() {
-    let (pd, mut client) = must_start().await;
-    wait_for_feature_level(&pd).await;
+    let (_pd, mut client) = must_start().await;
     let get = GetExternalTimestampRequest { header: header() };
     let set = |timestamp| SetExternalTimestampRequest {
         header: header(),

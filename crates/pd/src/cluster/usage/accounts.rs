@@ -15,15 +15,6 @@ const STEP: f64 = 0.05;
 /// A higher reported rate counts as this one, so that no sum overflows.
 const RATE_MAX: f64 = 1e9;
 
-/// The number of stores that have not been removed, and of replicas per region.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Layout {
-    pub stores: usize,
-    pub replicas: usize,
-    /// All stores report the space of their regions. Those of release 0.3.0 report only their totals.
-    pub has_region_reports: bool,
-}
-
 /// In thousandths per second. A running total of floats would drift.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Rates {
@@ -40,7 +31,8 @@ pub struct Accounts {
     changes: BTreeMap<u64, u32>,
     revision: u64,
     full: BTreeSet<u32>,
-    layout: Layout,
+    /// The number of stores that have not been removed.
+    stores: usize,
     /// The totals can show that a keyspace is below its space quota.
     is_warm: bool,
 }
@@ -51,9 +43,6 @@ struct Account {
     rates: Rates,
     reserved: f64,
     region_bytes: u64,
-    /// The space of all replicas, and the number of stores that have reported theirs.
-    replica_bytes: u64,
-    reporters: usize,
     /// What a store without requests may admit, and the revision at which that last changed.
     common: Option<Allowance>,
     revision: u64,
@@ -82,8 +71,8 @@ impl Accounts {
         self.by_id.contains_key(&keyspace)
     }
 
-    pub fn layout(&self) -> Layout {
-        self.layout
+    pub fn stores(&self) -> usize {
+        self.stores
     }
 
     pub fn is_warm(&self) -> bool {
@@ -107,7 +96,7 @@ impl Accounts {
         let account = self.by_id.get(&keyspace).unwrap_or(&unknown);
         Usage {
             keyspace,
-            space_bytes: account.space_bytes(self.layout),
+            space_bytes: account.region_bytes,
             requests_per_second: account.rates.requests as f64 / 1e3,
             throttled_per_second: account.rates.throttled as f64 / 1e3,
         }
@@ -130,8 +119,8 @@ impl Accounts {
         });
     }
 
-    pub fn set_layout(&mut self, layout: Layout) {
-        if std::mem::replace(&mut self.layout, layout) != layout {
+    pub fn set_stores(&mut self, stores: usize) {
+        if std::mem::replace(&mut self.stores, stores) != stores {
             self.update_all();
         }
     }
@@ -157,15 +146,6 @@ impl Accounts {
         });
     }
 
-    /// Replaces the space of one store's replicas.
-    pub fn replace_replicas(&mut self, keyspace: u32, old: Option<u64>, new: Option<u64>) {
-        self.update(keyspace, |account| {
-            account.reporters = account.reporters - usize::from(old.is_some()) + usize::from(new.is_some());
-            let others = account.replica_bytes.wrapping_sub(old.unwrap_or(0));
-            account.replica_bytes = others.wrapping_add(new.unwrap_or(0));
-        });
-    }
-
     fn update_all(&mut self) {
         for keyspace in self.ids.clone() {
             self.update(keyspace, |_| {});
@@ -177,11 +157,11 @@ impl Accounts {
             return;
         };
         change(account);
-        let (quota, stores) = (account.quota.unwrap_or_default(), self.layout.stores.max(1));
+        let (quota, stores) = (account.quota.unwrap_or_default(), self.stores.max(1));
         let rate = quota.requests_per_second as f64;
         account.reserved = reserve(account.reserved, rate, account.rates.demand(), stores as f64);
-        let is_full = quota.space_bytes > 0 && account.space_bytes(self.layout) >= quota.space_bytes;
-        let is_known = is_full || quota.space_bytes == 0 || self.is_warm || account.reporters >= stores;
+        let is_full = quota.space_bytes > 0 && account.region_bytes >= quota.space_bytes;
+        let is_known = is_full || quota.space_bytes == 0 || self.is_warm;
         let common = account.quota.map(|_| Allowance {
             keyspace,
             requests_per_second: (rate - account.reserved) / stores as f64,
@@ -198,16 +178,6 @@ impl Accounts {
             self.full.insert(keyspace);
         } else {
             self.full.remove(&keyspace);
-        }
-    }
-}
-
-impl Account {
-    fn space_bytes(&self, layout: Layout) -> u64 {
-        if layout.has_region_reports {
-            self.region_bytes
-        } else {
-            self.replica_bytes / layout.replicas.min(layout.stores).max(1) as u64
         }
     }
 }

@@ -19,7 +19,7 @@ struct Rig {
 }
 
 impl Rig {
-    fn new(stores: usize, keyspaces: u32, has_region_reports: bool) -> Rig {
+    fn new(stores: usize, keyspaces: u32) -> Rig {
         let limited = |id| KeyspacePolicy {
             id,
             quota: Some(QUOTA),
@@ -35,15 +35,7 @@ impl Rig {
             ..Default::default()
         }));
         let mut reports = UsageReports::default();
-        reports.follow(
-            &Arc::new(policy),
-            &all,
-            Layout {
-                stores,
-                replicas: 3,
-                has_region_reports,
-            },
-        );
+        reports.follow(&Arc::new(policy), &all, stores);
         Rig {
             reports,
             now: MonoTime(1_000_000_000),
@@ -51,9 +43,9 @@ impl Rig {
         }
     }
 
-    /// Reports the usage of keyspace 0. Stores that report regions also number their reports.
+    /// Reports the usage of keyspace 0.
     fn sync(&mut self, store: usize, usage: Option<Usage>, is_complete: bool) -> SyncResponse {
-        self.sequences[store] += u64::from(self.reports.accounts.layout().has_region_reports);
+        self.sequences[store] += 1;
         let report = SyncRequest {
             store_id: store as u64,
             version: 1,
@@ -88,41 +80,51 @@ fn rates(requests_per_second: f64, throttled_per_second: f64) -> Usage {
 
 #[test]
 fn a_rate_quota_follows_the_demand() {
-    for is_numbered in [false, true] {
-        let (mut rig, mut shares) = (Rig::new(3, 1, is_numbered), [0.0; 3]);
-        rig.run(&mut shares, [0.0; 3], 1);
-        assert_eq!(shares, [300.0; 3]);
-        rig.run(&mut shares, [9000.0, 0.0, 0.0], 3);
-        assert_eq!(shares.map(f64::round), [870.0, 15.0, 15.0]);
-        rig.run(&mut shares, [0.0, 0.0, 600.0], 3);
-        assert!(shares[2] > 600.0, "{shares:?}");
-        rig.run(&mut shares, [9000.0; 3], 30);
-        assert!(shares.iter().all(|share| *share > 100.0), "{shares:?}");
-        assert!((shares.iter().sum::<f64>() - 900.0).abs() < 20.0, "{shares:?}");
-    }
+    let (mut rig, mut shares) = (Rig::new(3, 1), [0.0; 3]);
+    rig.run(&mut shares, [0.0; 3], 1);
+    assert_eq!(shares, [300.0; 3]);
+    rig.run(&mut shares, [9000.0, 0.0, 0.0], 3);
+    assert_eq!(shares.map(f64::round), [870.0, 15.0, 15.0]);
+    rig.run(&mut shares, [0.0, 0.0, 600.0], 3);
+    assert!(shares[2] > 600.0, "{shares:?}");
+    rig.run(&mut shares, [9000.0; 3], 30);
+    assert!(shares.iter().all(|share| *share > 100.0), "{shares:?}");
+    assert!((shares.iter().sum::<f64>() - 900.0).abs() < 20.0, "{shares:?}");
 }
 
 #[test]
 fn a_new_leader_does_not_lift_a_space_quota_before_the_stores_report() {
-    let mut rig = Rig::new(3, 1, false);
-    let is_full = |rig: &mut Rig, store, space_bytes| {
-        let usage = Usage {
+    let mut rig = Rig::new(3, 1);
+    // Each store leads one region. A report without a number gets all allowances.
+    let is_full = |rig: &mut Rig, store: u8, space_bytes| {
+        let part = RegionSpace {
+            keyspace: 0,
+            start: vec![store].into(),
+            end: vec![store + 1].into(),
             space_bytes,
-            ..Usage::default()
         };
-        rig.sync(store, Some(usage), false).allowances[0].is_full
+        let report = SyncRequest {
+            store_id: store.into(),
+            regions: vec![part],
+            ..Default::default()
+        };
+        rig.reports.sync(rig.now, report).allowances[0].is_full
     };
-    assert_eq!([0, 1, 2].map(|store| is_full(&mut rig, store, 100)), [None, None, Some(true)]);
+    let part = QUOTA.space_bytes.div_ceil(3);
+    assert_eq!(
+        [0, 1, 2].map(|store| is_full(&mut rig, store, part)),
+        [None, None, Some(true)]
+    );
     assert_eq!(Vec::from_iter(rig.reports.full()), [0]);
     rig.now = rig.now + WARM_UP;
-    assert_eq!(is_full(&mut rig, 0, 100), Some(true), "the others' space still counts");
-    assert_eq!(is_full(&mut rig, 0, 99), Some(false));
+    assert_eq!(is_full(&mut rig, 0, part), Some(true), "the others' space still counts");
+    assert_eq!(is_full(&mut rig, 0, part - 3), Some(false));
     assert_eq!(rig.reports.full().count(), 0);
 }
 
 #[test]
 fn a_new_leader_waits_longer_for_a_store_that_is_still_reporting() {
-    let mut rig = Rig::new(2, 1, true);
+    let mut rig = Rig::new(2, 1);
     assert_eq!(
         rig.sync(0, None, true).allowances[0].is_full,
         None,
@@ -136,7 +138,7 @@ fn a_new_leader_waits_longer_for_a_store_that_is_still_reporting() {
 #[test]
 fn responses_do_not_grow_with_idle_tenants_or_stores() {
     for (stores, keyspaces) in [(3, 100), (30, 1000)] {
-        let mut rig = Rig::new(stores, keyspaces, true);
+        let mut rig = Rig::new(stores, keyspaces);
         let mut round = |rate: Option<f64>| {
             let usage = |store| rate.filter(|_| store == 0).map(|rate| rates(rate, 0.0));
             (0..stores)
@@ -154,8 +156,7 @@ fn responses_do_not_grow_with_idle_tenants_or_stores() {
             ..old.clone()
         };
         new.keyspaces.remove(50);
-        let layout = rig.reports.accounts.layout();
-        rig.reports.follow(&Arc::new(new.clone()), &[], layout);
+        rig.reports.follow(&Arc::new(new.clone()), &[], stores);
         let response = rig.sync(0, None, true);
         assert!(response.encoded_len() < 32, "{response:?}");
         assert_eq!(policy::apply(new.clone(), response.edits.clone()), None);

@@ -28,16 +28,6 @@ fn wait(bench: &mut Bench, seconds: u64, request: &Request) -> (usize, usize) {
 #[test]
 fn a_run_outlasts_its_agent_and_an_outage_of_pd_but_not_its_own_silence() {
     let mut bench = Bench::new();
-    assert!(
-        bench
-            .ask(create())
-            .unwrap_err()
-            .to_string()
-            .contains("requires cluster level 5")
-    );
-    assert_eq!(bench.machine.state().to_record().backups, None);
-    let (level, members) = (ClusterLevel::V0_5, [options().member].into());
-    bench.must_ask(Request::RaiseClusterLevel { level, members });
     bench.must_ask(create());
     let place = Place {
         name: "far".to_owned(),

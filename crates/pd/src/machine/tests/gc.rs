@@ -269,33 +269,6 @@ fn a_stray_min_start_ts_does_not_stop_gc() {
 }
 
 #[test]
-fn a_mixed_group_stores_only_what_the_previous_release_understands() {
-    let mut bench = Bench::bootstrapped();
-    bench.machine.state.feature_level = 0;
-    bench.oracle = Oracle::new(bench.machine.state());
-    let until = MonoTime(u64::MAX);
-    bench.step([LogEvent::Leads, LogEvent::Lease { until }].map(Event::Log).into());
-    let snapshot = bench.run_for(10);
-    bench.must_ask(barrier(Some(1), "backup", snapshot, TTL_FOREVER));
-    bench.must_ask(service(Some(2), "feed", snapshot, TTL_FOREVER));
-    bench.wall.0 += 3_600_000;
-    let now = bench.run_for(10);
-    assert_eq!(bench.must_advance(Some(3), now).new, snapshot);
-    bench.must_ask(service(None, GC_WORKER, now, TTL_FOREVER));
-    bench.age(None);
-    let kind = Some(record::schedule::Kind::RuleBatch(Default::default()));
-    let error = bench.ask(ClusterRequest::Schedule(record::Schedule { kind })).unwrap_err();
-    assert!(error.to_string().contains("upgraded"), "{error}");
-
-    let state = bench.machine.state().to_record();
-    assert_eq!(
-        (state.keyspace_gc, state.tso_gaps, state.client_until_seconds),
-        (vec![], vec![], 0)
-    );
-    assert_eq!(state.pins.iter().map(|pin| pin.scoped).collect::<Vec<_>>(), [false; 2]);
-}
-
-#[test]
 fn the_barriers_of_a_tenant_have_their_own_limit() {
     let mut bench = Bench::bootstrapped();
     let now = bench.run_for(10);
@@ -331,15 +304,6 @@ fn an_operator_advances_up_to_the_barriers_and_does_not_take_over() {
 #[test]
 fn idle_keyspaces_advance_together_and_are_not_sent_to_stores() {
     let (mut bench, ids) = (Bench::bootstrapped(), Vec::from_iter(1..=200));
-    assert!(
-        bench
-            .ask(Request::Gc(GcRequest::AgeKeyspaces {
-                ids: ids.clone(),
-                now: Ts(0)
-            }))
-            .is_err()
-    );
-    bench.machine.state.feature_level = ClusterLevel::V0_6.into();
     // Keyspace 1 was deleted, a barrier holds 2, a client controls 3, and a TiDB reads 4.
     ids[1..].iter().for_each(|id| bench.machine.state.gc.separate(*id));
     bench.must_ask(barrier(Some(2), "backup", Ts(20), 9999));

@@ -1,16 +1,19 @@
 //! The cluster level, and its races with nodes of older releases.
 
 use proto::metapb::StoreLabel;
+use proto::pdpb::StoreStats;
 
 use super::*;
 
-const OLD: ClusterLevel = ClusterLevel::V0_3;
+const OLD: ClusterLevel = ClusterLevel::OLDEST;
 const NEW: ClusterLevel = ClusterLevel::NEWEST;
 
 /// Registers a store as the release with this level does.
 fn put_store(id: u64, level: ClusterLevel) -> Request {
-    let number = if level == OLD { "1".to_owned() } else { level.to_string() };
-    let labels = [(proto::API_LABEL, "v1".to_owned()), (upgrade::STORE_LEVEL_LABEL, number)];
+    let labels = [
+        (proto::API_LABEL, "v1".to_owned()),
+        (upgrade::STORE_LEVEL_LABEL, level.to_string()),
+    ];
     let labels = labels.map(|(key, value)| StoreLabel { key: key.into(), value });
     Request::PutStore(Store {
         labels: labels.into(),
@@ -118,7 +121,7 @@ fn an_older_node_that_registers_during_the_raise_is_rejected() {
 
 #[test]
 fn the_previous_release_can_return_until_the_level_rises() {
-    let (mut bench, previous) = (Bench::bootstrapped(), ClusterLevel::PREVIOUS);
+    let (mut bench, previous) = (Bench::bootstrapped(), OLD);
     bench.must_ask(put_store(1, NEW));
     bench.must_ask(raise(previous));
     bench.must_ask(put_store(1, previous));
@@ -128,4 +131,73 @@ fn the_previous_release_can_return_until_the_level_rises() {
     for registration in [put_store(1, previous), join(previous)] {
         must_reject(&mut bench, registration, &format!("does not support cluster level {NEW}"));
     }
+}
+
+/// Restarts the machine on the snapshot of a cluster that had `level`, with a store 2 that supports `supported`. The log has not
+/// delivered anything yet.
+fn stopped_at(level: u32, supported: u32) -> Bench {
+    let mut bench = Bench::bootstrapped();
+    let mut state = bench.machine.state().clone();
+    state.level = level.into();
+    let Request::PutStore(store) = put_store(2, supported.into()) else {
+        unreachable!()
+    };
+    state
+        .apply(&Command::PutStore(record::PutStore { store: Some(store) }))
+        .unwrap();
+    let applied = bench.machine.applied();
+    bench.log.snapshot(applied, &state.to_record());
+    bench.log.crash(0);
+    bench.oracle = Oracle::new(&state);
+    bench.machine = Machine::new(options(), state, applied);
+    bench
+}
+
+#[test]
+fn a_leader_raises_an_older_cluster_to_the_floor_before_it_serves() {
+    // Releases 0.1.0 to 0.5.0, of which the first three numbered PD and the stores separately.
+    for (stored, supported) in [(0, 0), (2, 0), (2, 1), (4, 4), (5, 5)] {
+        let mut bench = stopped_at(stored, supported);
+        let events = bench.log.poll();
+        bench.step(events.into_iter().map(Event::Log).collect());
+        let early = bench.send(Request::IsBootstrapped);
+        assert_eq!(bench.take_reply(early), Some(Err(Error::NotLeader)));
+        bench.settle();
+        assert_eq!(level(&mut bench), Reply::ClusterLevel(OLD));
+        must_reject(
+            &mut bench,
+            put_store(2, supported.into()),
+            "store 2 runs a release that does not",
+        );
+        must_reject(&mut bench, join(supported.into()), "pd-2 runs a release that does not");
+        must_reject(&mut bench, raise(NEW), "store 2 has not registered support");
+    }
+}
+
+#[test]
+fn a_store_that_has_kept_running_below_the_floor_is_cut_off_until_it_registers_again() {
+    let mut bench = stopped_at(5, 5);
+    bench.settle();
+    let heartbeat = || {
+        let stats = StoreStats {
+            store_id: 2,
+            ..StoreStats::default()
+        };
+        Request::from(ClusterRequest::StoreHeartbeat(stats))
+    };
+    let has_address = |bench: &mut Bench| match bench.must_ask(ClusterRequest::AllStores) {
+        Reply::Stores(views) => views
+            .iter()
+            .any(|view| view.store.id == 2 && crate::stores::has_address(&view.store)),
+        other => panic!("{other:?}"),
+    };
+    must_reject(
+        &mut bench,
+        heartbeat(),
+        "store 2 runs a release that does not support cluster level 6",
+    );
+    assert!(!has_address(&mut bench));
+    bench.must_ask(put_store(2, NEW));
+    bench.must_ask(heartbeat());
+    assert!(has_address(&mut bench));
 }

@@ -358,12 +358,7 @@ fn undecodable_boundaries_are_rejected() {
         })
     };
     bench.must_ask(ClusterRequest::SplitAt(vec!["m".into()]));
-    let mut second = store(2);
-    second.labels.push(proto::metapb::StoreLabel {
-        key: proto::API_LABEL.to_owned(),
-        value: "v2".to_owned(),
-    });
-    bench.must_ask(Request::PutStore(second));
+    bench.must_ask(Request::PutStore(super::tenants::current_store(2, "v2")));
     for (boundary, is_good) in [
         ("m".into(), false),
         (encoded("m"), true),

@@ -213,7 +213,7 @@ fn a_missing_peer_can_be_added_while_repairs_are_off() {
 }
 
 #[test]
-fn changes_of_level_2_wait_for_the_upgrade() {
+fn priorities_weights_and_ratios_are_part_of_a_snapshot() {
     let (mut bench, _) = small_regions(1);
     let changes = [
         Kind::LeaderPriority(proto::ferrite_pd::LeaderPriority { member: 1, priority: 5 }),
@@ -227,11 +227,8 @@ fn changes_of_level_2_wait_for_the_upgrade() {
             ..SettingsPatch::default()
         }),
     ];
-    for level in [1, 2] {
-        bench.machine.state.feature_level = level;
-        for change in &changes {
-            assert_eq!(schedule(&mut bench, change.clone()).is_ok(), level == 2, "{change:?}");
-        }
+    for change in changes {
+        schedule(&mut bench, change).unwrap();
     }
     let state = &bench.machine.state;
     assert_eq!(State::from_record(state.to_record()), *state);

@@ -30,8 +30,6 @@ pub(super) fn current_store(id: u64, api: &str) -> Store {
 /// Returns a cluster of one store, with the keyspace `SHOP`.
 fn cluster(store: Store) -> Bench {
     let mut bench = Bench::new();
-    bench.step(vec![Event::Log(LogEvent::AllUpgraded)]);
-    bench.settle();
     let regions = vec![region(2, b"", b"", 1, &[peer(3, store.id)])];
     bench.must_ask(Request::Bootstrap { store, regions });
     bench.must_ask(Request::CreateKeyspace(record::CreateKeyspace {
@@ -113,7 +111,6 @@ fn an_adoption_is_atomic_and_never_repeats_a_grant() {
             }),
         }))
     };
-    assert_eq!(upgrade::restrict(adopt(7, "app"), 4), None);
     let mut state = cluster(current_store(1, "v2")).machine.state().clone();
     assert!(state.apply(&adopt(7, "")).is_err() && state.keyspaces.get(7).is_err());
     state.apply(&adopt(7, "app")).unwrap();
@@ -148,7 +145,7 @@ fn invalid_grants_change_nothing() {
 }
 
 #[test]
-fn older_stores_and_members_exclude_a_policy() {
+fn a_store_that_would_ignore_a_policy_excludes_it() {
     let mut bench = cluster(current_store(1, "v2"));
     bench.must_ask(Request::PutStore(store(2)));
     assert!(change(&mut bench, grant_shop()).unwrap_err().contains("store 2"));
@@ -157,7 +154,6 @@ fn older_stores_and_members_exclude_a_policy() {
     for downgraded_or_new in [2, 3] {
         assert!(bench.ask(Request::PutStore(store(downgraded_or_new))).is_err());
     }
-    assert_eq!(upgrade::restrict(Command::Tenants(Default::default()), 1), None);
 }
 
 #[test]
@@ -247,15 +243,12 @@ fn revoke_certificates(revocations: Vec<Revocation>) -> Kind {
 fn a_store_returns_revocations_to_a_pd_that_has_lost_them() {
     let mut bench = cluster(current_store(1, "v2"));
     let lost = vec![Revocation::of_name("app", 5)];
-    for (level, expected) in [(ClusterLevel::V0_5, Vec::new()), (ClusterLevel::V0_6, lost.clone())] {
-        bench.machine.state.feature_level = level.into();
-        bench.must_ask(Request::Tenants(TenantRequest::Sync(SyncRequest {
-            store_id: 1,
-            lost_revocations: lost.clone(),
-            ..SyncRequest::default()
-        })));
-        assert_eq!(bench.machine.state().tenants.revocations, expected);
-    }
+    bench.must_ask(Request::Tenants(TenantRequest::Sync(SyncRequest {
+        store_id: 1,
+        lost_revocations: lost.clone(),
+        ..SyncRequest::default()
+    })));
+    assert_eq!(bench.machine.state().tenants.revocations, lost);
     assert!(bench.machine.state().tenants.is_untouched());
     change(&mut bench, grant_shop()).unwrap();
     change(&mut bench, revoke_certificates(lost)).unwrap();
@@ -265,7 +258,6 @@ fn a_store_returns_revocations_to_a_pd_that_has_lost_them() {
 #[test]
 fn a_revocation_by_name_makes_room_in_a_full_list() {
     let mut bench = cluster(current_store(1, "v2"));
-    bench.machine.state.feature_level = ClusterLevel::V0_6.into();
     let single = |serial| Revocation {
         serial: format!("{serial:0300}"),
         ..Revocation::of_name("app", 5)
@@ -280,7 +272,6 @@ fn a_revocation_by_name_makes_room_in_a_full_list() {
 #[test]
 fn a_dead_store_and_its_replacement_do_not_change_the_space_of_a_keyspace() {
     let mut bench = cluster(current_store(1, "v2"));
-    bench.machine.state.feature_level = ClusterLevel::V0_4.into();
     // Store 1 leads the only region until it dies. Store 4 gets its replica and the leadership.
     for (store_id, is_leader) in [(1, true), (2, false), (3, false), (4, true)] {
         bench.must_ask(Request::PutStore(current_store(store_id, "v2")));
@@ -320,14 +311,15 @@ fn a_keyspace_is_full_from_its_space_quota_on() {
             ..SetQuota::default()
         };
         change(&mut bench, Kind::SetQuota(quota)).unwrap();
-        let usage = vec![Usage {
+        let regions = vec![RegionSpace {
             keyspace: SHOP,
+            start: "a".into(),
+            end: "b".into(),
             space_bytes,
-            ..Usage::default()
         }];
         bench.must_ask(Request::Tenants(TenantRequest::Sync(SyncRequest {
             store_id: 1,
-            usage,
+            regions,
             ..SyncRequest::default()
         })));
         let full = bench.must_ask(Request::Tenants(TenantRequest::Full { limit: 9 }));
@@ -336,7 +328,7 @@ fn a_keyspace_is_full_from_its_space_quota_on() {
 }
 
 #[test]
-fn a_keyspace_ages_by_its_own_life_time_from_level_6_on() {
+fn a_keyspace_ages_by_its_own_life_time() {
     use super::gc::{barrier, seconds_before};
     let life = |keyspace, life_ms| {
         Kind::SetQuota(SetQuota {
@@ -346,9 +338,6 @@ fn a_keyspace_ages_by_its_own_life_time_from_level_6_on() {
         })
     };
     let mut bench = cluster(current_store(1, "v2"));
-    bench.machine.state.feature_level = ClusterLevel::V0_5.into();
-    assert!(change(&mut bench, life(SHOP, 10_000)).is_err());
-    bench.machine.state.feature_level = ClusterLevel::V0_6.into();
     assert!(change(&mut bench, life(SHOP, 999)).is_err() && change(&mut bench, life(SHOP, u64::MAX)).is_err());
     change(&mut bench, life(SHOP, 10_000)).unwrap();
     change(&mut bench, life(0, 300_000)).unwrap();

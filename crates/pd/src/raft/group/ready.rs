@@ -120,7 +120,7 @@ impl Group {
             .map(|(snapshot, _)| snapshot);
         if let Some(snapshot) = restored {
             self.applied = snapshot.position;
-            self.feature_level = snapshot.state.feature_level;
+            self.level = snapshot.state.feature_level.into();
             self.node.advance_apply_to(self.applied.index);
             fx.events.push(LogEvent::Restored {
                 index: snapshot.position.index,
@@ -140,8 +140,8 @@ impl Group {
                 return;
             }
         };
-        if let Some(Command::RaiseFeatureLevel(level) | Command::RaiseClusterLevel(level)) = command {
-            self.feature_level = self.feature_level.max(level);
+        if let Some(Command::RaiseClusterLevel(level)) = command {
+            self.level = self.level.max(level.into());
         }
         if entry.kind != 0 {
             self.change_membership(entry.index, command.as_ref());
@@ -204,9 +204,7 @@ impl Group {
             leader,
             leads,
             announced: false,
-            reported_upgrade: false,
         };
-        self.member_levels.clear();
         self.asked.clear();
         self.lease_allowed = leads;
         if leads {

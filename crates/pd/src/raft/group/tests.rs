@@ -28,7 +28,7 @@ struct Cluster {
     members: BTreeMap<u64, Member>,
     /// Members that can neither send nor receive.
     cut: BTreeSet<u64>,
-    /// Members whose messages carry `old_level`. That is zero by default, as in release 0.1.0.
+    /// Members whose messages carry `old_level`.
     old: BTreeSet<u64>,
     old_level: u32,
     now: MonoTime,
@@ -51,14 +51,10 @@ fn record(id: u64) -> record::Member {
 
 impl Cluster {
     fn found(ids: &[u64]) -> Cluster {
-        Cluster::found_with_old(ids, &[])
-    }
-
-    fn found_with_old(ids: &[u64], old: &[u64]) -> Cluster {
         let mut cluster = Cluster {
             members: BTreeMap::new(),
             cut: BTreeSet::new(),
-            old: old.iter().copied().collect(),
+            old: BTreeSet::new(),
             old_level: 0,
             now: MonoTime(1_000_000_000_000),
             wall: BTreeMap::new(),
@@ -92,7 +88,7 @@ impl Cluster {
             max_peer_count_if_new: 3,
             settings_if_new: None,
             split_keys_if_new: Default::default(),
-            level_if_new: ClusterLevel::V0_3,
+            level_if_new: ClusterLevel::OLDEST,
             merge_after: Duration::ZERO,
             timings: base::Timings::DEFAULT,
         };
@@ -545,7 +541,7 @@ fn malformed_messages_are_dropped() {
         let message = GroupMessage {
             raft,
             state: bytes::Bytes::from_static(state),
-            feature_level: FEATURE_LEVEL,
+            feature_level: ClusterLevel::NEWEST.into(),
         };
         cluster.step(1, vec![Event::Message(Box::new(message))]);
     }
@@ -568,6 +564,7 @@ fn from_member(from: u64, kind: MessageType, term: u64) -> proto::ferrite_raft::
 fn arrives(raft: proto::ferrite_raft::RaftMessage) -> Event {
     Event::Message(Box::new(GroupMessage {
         raft: Some(raft),
+        feature_level: ClusterLevel::NEWEST.into(),
         ..Default::default()
     }))
 }
@@ -647,48 +644,23 @@ fn a_member_that_the_majority_needs_is_not_removed() {
 }
 
 #[test]
-fn the_feature_level_rises_only_after_the_last_member_is_upgraded() {
-    let mut cluster = Cluster::found_with_old(&[1, 2, 3], &[2, 3]);
-    let run = |cluster: &mut Cluster| {
-        (0..30).for_each(|_| cluster.tick());
-        [1, 2, 3].map(|id| cluster.members[&id].machine.state().feature_level)
-    };
-    assert_eq!(run(&mut cluster), [0; 3]);
-    let leader = cluster.must_lead();
-    let last = if leader == 3 { 2 } else { 3 };
-    cluster.old = [last].into();
-    assert_eq!(run(&mut cluster), [0; 3]);
-    cluster.cut.insert(last);
-    cluster.old.clear();
-    assert_eq!(run(&mut cluster), [0; 3], "an unreachable member may still be old");
-    cluster.cut.clear();
-    assert_eq!(run(&mut cluster), [FEATURE_LEVEL; 3]);
-
-    cluster.old.insert(last);
-    cluster.cut.insert(leader);
-    run(&mut cluster);
-    assert_eq!(
-        cluster.leader(),
-        None,
-        "a downgraded member neither votes nor wins an election"
-    );
-}
-
-#[test]
-fn a_member_of_release_0_3_takes_part_until_the_cluster_level_is_raised() {
+fn only_the_previous_release_takes_part_and_only_until_the_level_is_raised() {
     let mut cluster = Cluster::found(&[1, 2, 3]);
-    (cluster.old, cluster.old_level) = ([1, 2, 3].into(), FEATURE_LEVEL);
+    (cluster.old, cluster.old_level) = ([1, 2, 3].into(), ClusterLevel::OLDEST.into());
     let elect_again = |cluster: &mut Cluster| {
         (1..=3).for_each(|id| cluster.restart(id));
         (0..60).for_each(|_| cluster.tick());
         cluster.leader()
     };
     assert!(elect_again(&mut cluster).is_some());
+    cluster.old_level -= 1;
+    assert_eq!(elect_again(&mut cluster), None);
+    cluster.old_level += 1;
 
     cluster.old.clear();
     let leader = elect_again(&mut cluster).expect("all members run");
-    assert_eq!(cluster.members[&leader].machine.state().feature_level, FEATURE_LEVEL);
-    let (level, members) = (ClusterLevel::V0_4, [1, 2, 3].map(MemberId).into());
+    assert_eq!(cluster.members[&leader].machine.state().level, ClusterLevel::OLDEST);
+    let (level, members) = (ClusterLevel::NEWEST, [1, 2, 3].map(MemberId).into());
     let raised = cluster.ask(leader, Request::RaiseClusterLevel { level, members });
     assert_eq!(raised, Some(Ok(Reply::Done)));
     assert!(elect_again(&mut cluster).is_some());

@@ -15,7 +15,7 @@
 //!
 //! Data of format 1 is converted to format 2 when it is opened.
 //!
-//! A file has format 3, or a snapshot format 6, if its payloads are sealed. After the data key has changed, the next write
+//! The log has format 3 and the snapshot format 6 if their payloads are sealed. After the data key has changed, the next write
 //! replaces both files, and then retires the old keys.
 
 mod seal;
@@ -27,21 +27,22 @@ use std::path::{Path, PathBuf};
 use base::ClusterLevel;
 use crypto::{Key, KeyId, Keyring, Purpose, Usage};
 use prost::Message;
-use proto::ferrite_pd::{self as record, LogWrite, MemberSnapshot};
+use proto::ferrite_pd::{LogWrite, MemberSnapshot};
 use raftstore::log::LogPosition;
 use raftstore::shell::Ballast;
 
-use self::seal::{Opener, SEALED_FORMAT, SEALED_LEVEL_FORMAT};
+use self::seal::{Opener, SEALED_FORMAT, SEALED_SNAPSHOT_FORMAT};
 pub use self::seal::{is_encrypted, key_usage};
 use super::frame::{self, Frames, LOG_MAGIC, SNAPSHOT_MAGIC, corrupt, io_error, write_new};
-use super::{Error, HardState, Identity, Snapshot, Stored, Write, old};
+use super::{Error, HardState, Identity, Snapshot, Stored, Write};
 use crate::MemberId;
 
+/// The format that `migrate` converts.
+const FIRST_FORMAT: u32 = 1;
+/// The format of a plain log.
 const FORMAT: u32 = 2;
-/// Format 2, for a snapshot that holds a tenant policy. Older releases would ignore the policy, so they must reject the file.
-const POLICY_FORMAT: u32 = 4;
-/// Format 2, for a snapshot above the cluster level of release 0.3.0, which must reject the file. Later releases check the level.
-const LEVEL_FORMAT: u32 = 5;
+/// The format of a plain snapshot. Those of formats 2 and 4 have the same layout, as do the sealed ones of formats 3 and 6.
+const SNAPSHOT_FORMAT: u32 = 5;
 /// Enough for several hours of timestamp bounds, which reads depend on.
 const BALLAST_BYTES: u64 = 1 << 20;
 
@@ -249,12 +250,10 @@ fn write_whole(dir: &Path, stored: &Stored, key: &Key) -> Result<(), Error> {
         conf_state: Some(stored.snapshot.conf_state.clone()),
         state: Some(stored.snapshot.state.clone()),
     };
-    let has_level = ClusterLevel::from(stored.snapshot.state.feature_level) > ClusterLevel::V0_3;
-    let format = match seal::format(key) {
-        FORMAT if has_level => LEVEL_FORMAT,
-        SEALED_FORMAT if has_level => SEALED_LEVEL_FORMAT,
-        FORMAT if stored.snapshot.state.tenants.is_some() => POLICY_FORMAT,
-        format => format,
+    let format = if key.is_plain() {
+        SNAPSHOT_FORMAT
+    } else {
+        SEALED_SNAPSHOT_FORMAT
     };
     let mut bytes = frame::head(SNAPSHOT_MAGIC, format);
     bytes.extend(seal::frame(
@@ -304,12 +303,13 @@ fn read(dir: &Path, member_if_new: MemberId, keyring: &Keyring) -> Result<Found,
         (None, None) => Ok(Found::Nothing),
         (None, Some(_)) => Err(corrupt(&log_path, 0, "the log is missing, but a snapshot exists")),
         // The process crashed during the format conversion.
-        (Some(_), Some(snapshot)) if log_format == Some(old::FORMAT) && snapshot_format != Some(old::FORMAT) => {
+        (Some(_), Some(snapshot)) if log_format == Some(FIRST_FORMAT) && snapshot_format != Some(FIRST_FORMAT) => {
             Ok(Found::Old(Box::new(read_snapshot(&snapshot_opener, snapshot)?)))
         }
-        (Some(log), snapshot) if log_format == Some(old::FORMAT) => {
-            let (state, last) = old::read((&log_path, log), snapshot.map(|bytes| (&*snapshot_path, bytes)))?;
-            Ok(Found::Old(Box::new(upgraded(state.to_record(), last, member_if_new))))
+        (Some(log), snapshot) if log_format == Some(FIRST_FORMAT) => {
+            let snapshot = snapshot.map(|bytes| (&*snapshot_path, bytes));
+            let stored = Stored::from_format_1((&log_path, log), snapshot, member_if_new)?;
+            Ok(Found::Old(Box::new(stored)))
         }
         // The process crashed during its first start, before any other member depended on it.
         (Some(log), None) if is_first_write(&log_opener, log)? => Ok(Found::Nothing),
@@ -319,20 +319,6 @@ fn read(dir: &Path, member_if_new: MemberId, keyring: &Keyring) -> Result<Found,
             read_log(&log_opener, log, stored)
         }
     }
-}
-
-/// Returns a single-member group whose log continues where the log of format 1 ended.
-fn upgraded(state: record::State, last: u64, member_if_new: MemberId) -> Stored {
-    let member = state.members.first().map_or(member_if_new, |member| MemberId(member.id));
-    let founder = state.members.first().cloned().unwrap_or_else(|| record::Member {
-        id: member.0,
-        ..record::Member::default()
-    });
-    let position = LogPosition {
-        index: last.max(1),
-        term: 1,
-    };
-    Stored::beginning(member, vec![founder], vec![member.0], position, state)
 }
 
 fn read_snapshot(opener: &Opener<'_>, bytes: &[u8]) -> Result<Stored, Error> {
@@ -445,12 +431,12 @@ fn read_file(path: &Path) -> Result<Option<Vec<u8>>, Error> {
 fn format(path: &Path, bytes: Option<&[u8]>, magic: &[u8; 8]) -> Result<Option<u32>, Error> {
     let Some(bytes) = bytes else { return Ok(None) };
     let wanted = if magic == SNAPSHOT_MAGIC {
-        SEALED_LEVEL_FORMAT
+        SEALED_SNAPSHOT_FORMAT
     } else {
         SEALED_FORMAT
     };
     match frame::format_of(path, bytes, magic)? {
-        found if (old::FORMAT..=wanted).contains(&found) => Ok(Some(found)),
+        found if (FIRST_FORMAT..=wanted).contains(&found) => Ok(Some(found)),
         found => Err(Error::Format {
             path: path.display().to_string(),
             found,

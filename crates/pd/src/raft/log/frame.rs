@@ -18,7 +18,7 @@ use super::Error;
 
 pub(super) const LOG_MAGIC: &[u8; 8] = b"FERRPDLG";
 pub(super) const SNAPSHOT_MAGIC: &[u8; 8] = b"FERRPDSN";
-pub(super) const HEAD_BYTES: usize = 16;
+pub(crate) const HEAD_BYTES: usize = 16;
 pub(super) const FRAME_HEAD_BYTES: usize = 20;
 /// The unit that a disk writes atomically.
 pub(super) const SECTOR_BYTES: usize = 512;
@@ -42,7 +42,7 @@ pub(super) fn format_of(path: &Path, bytes: &[u8], magic: &[u8; 8]) -> Result<u3
 }
 
 /// Reads the frames of a log in order, and stops at a torn last frame.
-pub(super) struct Frames<'a> {
+pub(crate) struct Frames<'a> {
     path: &'a Path,
     bytes: &'a [u8],
     /// The end offset of the valid frames read so far.
@@ -91,7 +91,7 @@ pub(super) fn frame(number: u64, payload: &[u8]) -> Vec<u8> {
 }
 
 /// Returns the number and payload of the frame at the start of `bytes`.
-pub(super) fn read_frame(bytes: &[u8]) -> Result<(u64, &[u8]), &'static str> {
+pub(crate) fn read_frame(bytes: &[u8]) -> Result<(u64, &[u8]), &'static str> {
     let head = read_frame_head(bytes)?;
     let payload = bytes[FRAME_HEAD_BYTES..]
         .get(..head.payload_bytes)
@@ -177,7 +177,7 @@ pub(super) fn io_error(action: &'static str, path: &Path) -> impl Fn(io::Error) 
     }
 }
 
-pub(super) fn corrupt(path: &Path, at: usize, what: &'static str) -> Error {
+pub(crate) fn corrupt(path: &Path, at: usize, what: &'static str) -> Error {
     Error::Corrupt {
         path: path.display().to_string(),
         at: at as u64,

@@ -13,7 +13,7 @@ use crate::raft::log::frame::{self, FRAME_HEAD_BYTES, HEAD_BYTES, LOG_MAGIC, SNA
 /// Format 2 with sealed payloads.
 pub const SEALED_FORMAT: u32 = 3;
 /// Format 5 with a sealed payload.
-pub const SEALED_LEVEL_FORMAT: u32 = 6;
+pub const SEALED_SNAPSHOT_FORMAT: u32 = 6;
 
 /// Opens the payloads of one file.
 pub struct Opener<'a> {
@@ -77,7 +77,7 @@ pub fn key_error(path: &Path) -> impl Fn(crypto::Error) -> Error {
 }
 
 fn is_sealed(format: u32) -> bool {
-    matches!(format, SEALED_FORMAT | SEALED_LEVEL_FORMAT)
+    matches!(format, SEALED_FORMAT | SEALED_SNAPSHOT_FORMAT)
 }
 
 /// All frames of a file have the key of the first.

@@ -9,6 +9,8 @@ use proto::ferrite_pd::{LogBatch, ReserveIds};
 use proto::ferrite_raft::Entry;
 
 use super::frame::SECTOR_BYTES;
+use proto::ferrite_pd as record;
+
 use super::*;
 
 const ME: MemberId = MemberId(5);
@@ -225,20 +227,6 @@ fn a_newer_format_is_named() {
     assert!(error.ends_with("has format 4, this version reads up to 3"), "{error}");
 }
 
-/// Release 0.2.0 would skip the policy, and serve every tenant's data to all.
-#[test]
-fn a_snapshot_with_a_tenant_policy_has_a_format_that_older_releases_reject() {
-    let dir = tempfile::tempdir().unwrap();
-    let format = || fs::read(dir.path().join("snapshot")).unwrap()[8];
-    let (mut log, mut write) = (must_begin(dir.path()), snapshot(5, 2, true));
-    assert_eq!(format(), 2);
-    write.snapshot.as_mut().unwrap().state.tenants = Some(Default::default());
-    log.write(&write).unwrap();
-    drop(log);
-    assert_eq!(format(), 4);
-    assert!(must_open(dir.path()).stored().snapshot.state.tenants.is_some());
-}
-
 #[test]
 fn a_newer_cluster_level_is_rejected_in_the_log_and_in_the_snapshot() {
     let (dir, newer) = (tempfile::tempdir().unwrap(), u32::from(ClusterLevel::NEWEST) + 1);
@@ -254,10 +242,6 @@ fn a_newer_cluster_level_is_rejected_in_the_log_and_in_the_snapshot() {
     assert!(matches!(open_error(dir.path()), Error::Level { .. }));
 }
 
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
-}
-
 /// Checks the exact bytes of a log. A change here breaks existing data.
 #[test]
 fn the_byte_format_is_stable() {
@@ -268,10 +252,16 @@ fn the_byte_format_is_stable() {
     write.entries[0].data = bytes::Bytes::from_static(b"hi");
     log.write(&write).unwrap();
     let bytes = fs::read(dir.path().join("log")).unwrap();
-    assert_eq!((&bytes[..8], hex(&bytes[8..12])), (&b"FERRPDLG"[..], "02000000".to_owned()));
-    assert_eq!(hex(&bytes[36..end]), "0801180128013001");
-    assert_eq!(hex(&bytes[end..end + 12]), "100000000200000000000000");
-    assert_eq!(hex(&bytes[end + 20..]), "0803100518012208100318022202686".to_owned() + "9");
+    assert_eq!(
+        (&bytes[..8], hex::encode(&bytes[8..12])),
+        (&b"FERRPDLG"[..], "02000000".to_owned())
+    );
+    assert_eq!(hex::encode(&bytes[36..end]), "0801180128013001");
+    assert_eq!(hex::encode(&bytes[end..end + 12]), "100000000200000000000000");
+    assert_eq!(
+        hex::encode(&bytes[end + 20..]),
+        "0803100518012208100318022202686".to_owned() + "9"
+    );
 }
 
 /// The bytes of format 1 for one command, `ReserveIds` of 300.
@@ -281,7 +271,7 @@ fn the_first_format_is_still_read() {
     let payload = [0x0a, 0x05, 0x2a, 0x03, 0x08, 0xac, 0x02];
     let mut bytes = frame::head(LOG_MAGIC, 1);
     bytes.extend(frame::frame(1, &payload));
-    assert_eq!(hex(&bytes[16..28]), "070000000100000000000000");
+    assert_eq!(hex::encode(&bytes[16..28]), "070000000100000000000000");
     fs::write(dir.path().join("log"), &bytes).unwrap();
     let log = FileLog::open(dir.path(), ME).unwrap();
     assert_eq!(log.stored().snapshot.state.id_next, 301);

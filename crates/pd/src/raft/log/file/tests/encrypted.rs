@@ -67,14 +67,18 @@ fn a_torn_write_corruption_and_forgery_differ() {
 }
 
 #[test]
-fn a_snapshot_above_level_3_has_a_format_that_release_0_3_rejects() {
-    for (encrypts, level, format) in [(false, 2, 2), (true, 2, 3), (false, 4, 5), (true, 4, 6)] {
+fn snapshots_of_all_formats_are_read() {
+    for (encrypts, written, older) in [(false, 5, 2), (false, 5, 4), (true, 6, 3)] {
         let temp = tempfile::tempdir().unwrap();
-        let (dir, mut stored) = (temp.path(), Stored::founding(ME, vec![founder()]));
-        stored.snapshot.state.feature_level = level;
+        let (dir, stored) = (temp.path(), Stored::founding(ME, vec![founder()]));
         open(dir, encrypts).unwrap().begin(stored.clone()).unwrap();
-        assert_eq!(fs::read(dir.join("snapshot")).unwrap()[8], format);
-        assert_eq!(key_usage(dir).is_only(KeyId::PLAIN), !encrypts);
-        assert_eq!(*open(dir, encrypts).unwrap().stored(), stored);
+        let snapshot = fs::read(dir.join("snapshot")).unwrap();
+        assert_eq!(snapshot[8], written);
+        for format in [written.into(), older] {
+            let head = frame::head(SNAPSHOT_MAGIC, format);
+            fs::write(dir.join("snapshot"), [&head, &snapshot[head.len()..]].concat()).unwrap();
+            assert_eq!(key_usage(dir).is_only(KeyId::PLAIN), !encrypts);
+            assert_eq!(*open(dir, encrypts).unwrap().stored(), stored);
+        }
     }
 }

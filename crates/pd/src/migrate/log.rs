@@ -1,4 +1,4 @@
-//! Reads format 1, which PD wrote when it had one member and no Raft.
+//! Reads log format 1, which PD wrote when it had one member and no Raft.
 //!
 //! A log frame has a `LogBatch` and the index of its first command. The snapshot frame has a `State` and the index of its last
 //! command.
@@ -8,15 +8,37 @@ use std::path::Path;
 use prost::Message;
 use proto::ferrite_pd as record;
 use proto::ferrite_pd::LogBatch;
+use raftstore::log::LogPosition;
 
-use super::Error;
-use super::frame::{self, Frames, corrupt, read_frame};
+use crate::MemberId;
+use crate::raft::log::frame::{self, Frames, corrupt, read_frame};
+use crate::raft::log::{Error, Stored};
 use crate::state::State;
 
-pub(super) const FORMAT: u32 = 1;
+impl Stored {
+    /// Returns a single-member group whose log continues where the files of format 1 end.
+    pub(crate) fn from_format_1(
+        log: (&Path, &[u8]),
+        snapshot: Option<(&Path, &[u8])>,
+        member_if_new: MemberId,
+    ) -> Result<Stored, Error> {
+        let (state, last) = read(log, snapshot)?;
+        let state = state.to_record();
+        let member = state.members.first().map_or(member_if_new, |member| MemberId(member.id));
+        let founder = state.members.first().cloned().unwrap_or_else(|| record::Member {
+            id: member.0,
+            ..record::Member::default()
+        });
+        let position = LogPosition {
+            index: last.max(1),
+            term: 1,
+        };
+        Ok(Stored::beginning(member, vec![founder], vec![member.0], position, state))
+    }
+}
 
 /// Replays `log` on the snapshot, and returns the state and the index of the last command.
-pub(super) fn read(log: (&Path, &[u8]), snapshot: Option<(&Path, &[u8])>) -> Result<(State, u64), Error> {
+fn read(log: (&Path, &[u8]), snapshot: Option<(&Path, &[u8])>) -> Result<(State, u64), Error> {
     let (mut state, mut last) = match snapshot {
         Some((path, bytes)) => read_snapshot(path, bytes)?,
         None => (State::default(), 0),
