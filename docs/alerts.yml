@@ -110,13 +110,6 @@ groups:
           severity: critical
         annotations:
           summary: "The CA certificate of {{ $labels.instance }} has expired"
-      - alert: FerritePdOutdated
-        expr: avg by (job) (ferrite_health_condition{code="pd_outdated", severity="warning"}) >= 0.5
-        for: 1h
-        labels:
-          severity: warning
-        annotations:
-          summary: "PD runs release 0.1.0, which reports no health: finish the upgrade"
       - alert: FerritePdMemberDown
         expr: avg by (job) (ferrite_health_condition{code="pd_member_down", severity="warning"}) >= 0.5
         for: 2m

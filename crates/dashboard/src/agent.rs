@@ -56,29 +56,20 @@ pub struct Report {
     pub rates: Counters,
     pub gauges: Gauges,
     pub keys: Vec<KeyLoad>,
-    /// At the time of the request. Release 0.2.0 has none.
-    pub state: Option<NodeState>,
-    /// By the address of the store or PD member. Release 0.2.0 has none.
+    /// At the time of the request.
+    pub state: NodeState,
+    /// By the address of the store or PD member.
     pub encryption: BTreeMap<String, crypto::Report>,
-    /// Why the process could not start again from its files. Releases up to 0.4.0 report nothing.
+    /// Why the process could not start again from its files.
     pub start_errors: Vec<String>,
-    /// `server.labels`, for a PD member without a store. Releases up to 0.5.0 report none.
+    /// `server.labels`, for a PD member without a store.
     pub labels: BTreeMap<String, String>,
 }
 
 impl Report {
     /// The version without the commit.
     pub fn release(&self) -> &str {
-        match self.version.split(' ').next().unwrap_or_default() {
-            // Release 0.2.0 reports this version. Release 0.1.0 has no agent.
-            "0.1.0" => "0.2.0",
-            release => release,
-        }
-    }
-
-    /// The busy cores. Release 0.2.0 does not measure them.
-    pub fn cpu(&self) -> Option<f64> {
-        self.state.as_ref().map(|_| self.rates.cpu_seconds)
+        self.version.split(' ').next().unwrap_or_default()
     }
 }
 
@@ -102,17 +93,15 @@ pub struct Feed {
     scanning: u64,
     /// The age of the lowest resolved timestamp.
     pub lag_ms: u64,
-    /// The physical part of that timestamp. Release 0.3.0 does not report it.
-    resolved_ms: Option<u64>,
+    /// The physical part of that timestamp.
+    resolved_ms: u64,
     queued_bytes: u64,
 }
 
 impl Feed {
     /// Corrects the lag, which the store measures as if timestamps were never ahead of the clock.
     pub(crate) fn with_true_lag(mut self, clock: &base::ClockMap, now: WallTime) -> Feed {
-        if let Some(resolved_ms) = self.resolved_ms {
-            self.lag_ms = now.0.saturating_sub(clock.time_of_ms(resolved_ms).0);
-        }
+        self.lag_ms = now.0.saturating_sub(clock.time_of_ms(self.resolved_ms).0);
         self
     }
 }
@@ -126,7 +115,7 @@ impl From<proto::ferrite_feed::Feed> for Feed {
             registrations: feed.subscriptions,
             scanning: feed.scanning,
             lag_ms: feed.lag_ms,
-            resolved_ms: Some(base::Ts(feed.resolved_ts).physical_ms()),
+            resolved_ms: base::Ts(feed.resolved_ts).physical_ms(),
             queued_bytes: feed.queued_bytes,
         }
     }
@@ -383,7 +372,7 @@ fn key_loads(loads: &LoadStats, elapsed: Duration) -> Vec<KeyLoad> {
 
 async fn report(State(agent): State<Arc<Agent>>) -> Json<Report> {
     let mut report = agent.report.lock().clone();
-    report.state = Some(agent.state(&report.gauges));
+    report.state = agent.state(&report.gauges);
     Json(report)
 }
 

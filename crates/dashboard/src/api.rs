@@ -142,7 +142,7 @@ fn node(cluster: &Cluster, record: &impl Serialize, address: &str, is_up: bool) 
             "requests": report.rates.reads.count() + report.rates.writes.count(),
             "log_p99": report.rates.log_writes.quantile(0.99),
             "is_disk_full": report.gauges.is_disk_full,
-            "cpu": report.cpu(),
+            "cpu": report.rates.cpu_seconds,
             "memory": report.gauges.memory_bytes,
         });
     }

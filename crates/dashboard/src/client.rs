@@ -14,7 +14,7 @@ use tls::Dialer;
 use tonic::transport::Channel;
 use tower::ServiceExt;
 
-use crate::agent::{ENCRYPTION_PATH, REPORT_PATH, Report, START_ERRORS_PATH, STATE_PATH};
+use crate::agent::{ENCRYPTION_PATH, START_ERRORS_PATH, STATE_PATH};
 use crate::collector::relay::UNREACHABLE_MEMBERS_PATH;
 use crate::upgrade::RAISE_PATH;
 use crate::{NodeState, Summary};
@@ -25,13 +25,16 @@ pub(crate) const TIMEOUT: Duration = Duration::from_secs(3);
 const ROTATE_TIMEOUT: Duration = Duration::from_secs(150);
 /// The PD leader first asks every node for its levels.
 const RAISE_TIMEOUT: Duration = Duration::from_secs(15);
-const TIMED_OUT: &str = "timed out after";
 const RESPONSE_BYTES_MAX: usize = 32 << 20;
 
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum Error {
     #[error("{address} does not respond: {reason}")]
-    Unreachable { address: String, reason: String },
+    Unreachable {
+        address: String,
+        reason: String,
+        is_timeout: bool,
+    },
     #[error("{message}")]
     Rejected { status: StatusCode, message: String },
 }
@@ -47,7 +50,7 @@ impl Error {
     }
 
     pub fn is_timeout(&self) -> bool {
-        matches!(self, Error::Unreachable { reason, .. } if reason.starts_with(TIMED_OUT))
+        matches!(self, Error::Unreachable { is_timeout: true, .. })
     }
 
     pub fn status(&self) -> StatusCode {
@@ -94,84 +97,51 @@ impl Client {
         &self.dialer
     }
 
-    /// Asks PD members in order, and returns the address and the summary of the best one. It prefers a member that reaches the
-    /// leader, and then one that is newer than release 0.2.0, which knows fewer conditions.
+    /// Asks PD members in order, and returns the address and the summary of one. It prefers a member that reaches the leader.
     pub async fn summary(&self, members: &[String], timeout: Duration) -> Result<(String, Summary), Error> {
         let (mut best, mut tried) = (Err(Error::unavailable("this process is starting")), BTreeSet::new());
-        let rank = |found: &Result<(String, Summary), Error>| {
-            let (_, summary) = found.as_ref().ok()?;
-            Some((summary.is_current, summary.versions.is_some()))
-        };
         for address in members {
             if !tried.insert(address) {
                 continue;
             }
-            let found = self.json(address, Summary::PATH, timeout).await;
-            let found = found.map(|summary| (address.clone(), summary));
-            if best.is_err() || rank(&found) > rank(&best) {
-                best = found;
-            }
-            if rank(&best) == Some((true, true)) {
-                break;
+            match self.json::<Summary>(address, Summary::PATH, timeout).await {
+                Ok(summary) if summary.is_current => return Ok((address.clone(), summary)),
+                found if best.is_err() => best = found.map(|summary| (address.clone(), summary)),
+                _ => {}
             }
         }
         best
     }
 
-    /// Asks a store or PD member for its present state. An older release counts as ready, and its process ID is zero unless
-    /// the caller has the peer role.
+    /// Asks a store or PD member for its present state.
     pub async fn node_state(&self, address: &str) -> Result<NodeState, Error> {
-        match self.json(address, STATE_PATH, TIMEOUT).await {
-            Err(error) if error.status() == StatusCode::NOT_FOUND => {
-                let report = self.json::<Report>(address, REPORT_PATH, TIMEOUT).await;
-                Ok(NodeState {
-                    process: report.map_or(0, |report| report.process),
-                    ..NodeState::default()
-                })
-            }
-            outcome => outcome,
-        }
+        self.json(address, STATE_PATH, TIMEOUT).await
     }
 
-    /// Asks a store or PD member why its process could not start again. An older release knows no reason.
+    /// Asks a store or PD member why its process could not start again.
     pub async fn start_errors(&self, address: &str, timeout: Duration) -> Result<Vec<String>, Error> {
-        match self.json(address, START_ERRORS_PATH, timeout).await {
-            Err(error) if error.status() == StatusCode::NOT_FOUND => Ok(Vec::new()),
-            outcome => outcome,
-        }
+        self.json(address, START_ERRORS_PATH, timeout).await
     }
 
-    /// Asks a PD member for the names of the members to which it cannot connect. An older release knows none.
+    /// Asks a PD member for the names of the members to which it cannot connect.
     pub async fn unreachable_members(&self, address: &str) -> Result<Vec<String>, Error> {
-        match self.json(address, UNREACHABLE_MEMBERS_PATH, 2 * TIMEOUT).await {
-            Err(error) if error.status() == StatusCode::NOT_FOUND => Ok(Vec::new()),
-            outcome => outcome,
-        }
+        self.json(address, UNREACHABLE_MEMBERS_PATH, 2 * TIMEOUT).await
     }
 
     /// Asks a store or PD member for its keys.
     pub async fn encryption(&self, address: &str, timeout: Duration) -> Result<crypto::Report, Error> {
-        self.call_encryption(Method::GET, address, timeout).await
+        self.json(address, ENCRYPTION_PATH, timeout).await
     }
 
     /// Makes a store or PD member rotate its keys, and returns them.
     pub async fn rotate_keys(&self, address: &str) -> Result<crypto::Report, Error> {
-        self.call_encryption(Method::POST, address, ROTATE_TIMEOUT).await
+        parse(&self.call(Method::POST, address, ENCRYPTION_PATH, ROTATE_TIMEOUT).await?)
     }
 
     /// Asks a PD member to raise the cluster level. The status 409 means that nothing was changed.
     pub async fn raise_level(&self, address: &str, level: ClusterLevel) -> Result<(), Error> {
         let path = format!("{RAISE_PATH}/{level}");
         self.call(Method::POST, address, &path, RAISE_TIMEOUT).await.map(drop)
-    }
-
-    async fn call_encryption(&self, method: Method, address: &str, timeout: Duration) -> Result<crypto::Report, Error> {
-        match self.call(method, address, ENCRYPTION_PATH, timeout).await {
-            Err(error) if error.status() == StatusCode::NOT_FOUND => {
-                Err(Error::new(error.status(), "its release has no encryption at rest"))
-            }
-            body => parse(&body?),
-        }
     }
 
     pub(crate) async fn json<T: DeserializeOwned>(&self, address: &str, path: &str, timeout: Duration) -> Result<T, Error> {
@@ -184,19 +154,25 @@ impl Client {
     }
 
     async fn call(&self, method: Method, address: &str, path: &str, timeout: Duration) -> Result<Bytes, Error> {
-        let (reason, is_tls_error) = match tokio::time::timeout(timeout, self.exchange(method, address, path)).await {
+        let outcome = tokio::time::timeout(timeout, self.exchange(method, address, path)).await;
+        let is_timeout = outcome.is_err();
+        let (reason, is_tls_error) = match outcome {
             Ok(Ok((StatusCode::OK, body))) => return Ok(body),
             Ok(Ok((status, body))) if body.is_empty() => return Err(Error::new(status, status)),
             Ok(Ok((status, body))) => return Err(Error::new(status, String::from_utf8_lossy(&body).trim())),
             Ok(Err(error)) => (root_cause(&*error), tls::explain_error(&*error).is_some()),
-            Err(_) => (format!("{TIMED_OUT} {timeout:?}"), false),
+            Err(_) => (format!("timed out after {timeout:?}"), false),
         };
         // The connection may be half-open, so the next request opens another. If that one is rejected, the node had only stalled.
         if let Some(channels) = self.channels.lock().get_mut(address) {
             channels.next = channels.last_working.clone().filter(|_| is_tls_error);
         }
         let address = address.to_owned();
-        Err(Error::Unreachable { address, reason })
+        Err(Error::Unreachable {
+            address,
+            reason,
+            is_timeout,
+        })
     }
 
     /// Closes the connections to nodes that have left the cluster.

@@ -29,7 +29,7 @@ use crate::node_history::NodeHistory;
 use crate::repair::Repair;
 use crate::topology::{Reader, Store, Topology};
 use crate::voters::{self, VoterSets};
-use crate::{BrokenLink, CRASH_LOOP_CRASHES, Client, Error, Health, STARTUP_INTERVAL, WriteState, Zone, blocking, health};
+use crate::{BrokenLink, Client, Error, Health, STARTUP_INTERVAL, WriteState, Zone, blocking, health};
 
 /// Followers forward the paths below `/pd/` to the leader.
 pub const TOPOLOGY_PATH: &str = "/pd/api/dashboard/topology";
@@ -58,18 +58,13 @@ pub struct Summary {
     pub regions: usize,
     /// False for a member that is cut off from the PD leader. Another one may know more.
     pub is_current: bool,
-    /// The latest known version at each address. A collector of release 0.2.0 has none.
+    /// The latest known version at each address.
     #[serde(default)]
     pub versions: Option<BTreeMap<String, String>>,
-    /// Collectors up to release 0.5.0 know no links, zones or repairs.
-    #[serde(default)]
     pub broken_links: Vec<BrokenLink>,
-    #[serde(default)]
     pub zones: Vec<Zone>,
-    #[serde(default)]
     pub repair: Repair,
-    /// `primary`, `standby` or `fenced`. Unknown up to release 0.5.0.
-    #[serde(default)]
+    /// `primary`, `standby` or `fenced`, once a PD leader has reported it.
     pub role: Option<String>,
 }
 
@@ -109,37 +104,24 @@ pub struct Node {
     pub failures: u32,
     /// Polls in a row at which this member did not reach it.
     pub direct_failures: u32,
-    /// The latest one. Release 0.1.0 responds, but has none.
+    /// The latest one.
     pub report: Option<Report>,
     /// The node's clock is at least this far ahead of the collector's, or behind if negative.
     pub clock_offset_ms: i64,
     /// Polls in a row at which it was not ready.
     pub unready_polls: u32,
-    /// When its latest restarts were noticed. Release 0.2.0 does not report its crashes, so these stand in for them.
-    pub restarts_ms: Vec<u64>,
 }
 
 impl Node {
     /// Returns the node after a successful poll.
-    fn with_report(mut self, report: Option<Report>, clock_offset_ms: i64, time_ms: u64) -> Node {
-        if self
-            .report
-            .zip(report.as_ref())
-            .is_some_and(|(old, new)| old.process != new.process)
-        {
-            self.restarts_ms.push(time_ms);
-            self.restarts_ms
-                .drain(..self.restarts_ms.len().saturating_sub(CRASH_LOOP_CRASHES));
-        }
-        let state = report.as_ref().and_then(|report| report.state.as_ref());
-        let is_ready = state.is_none_or(|state| state.obstacles.is_empty());
+    fn with_report(&self, report: Option<Report>, clock_offset_ms: i64) -> Node {
+        let is_ready = report.as_ref().is_none_or(|report| report.state.obstacles.is_empty());
         Node {
             failures: 0,
             direct_failures: 0,
             report,
             clock_offset_ms,
             unready_polls: if is_ready { 0 } else { self.unready_polls + 1 },
-            restarts_ms: self.restarts_ms,
         }
     }
 }
@@ -155,8 +137,6 @@ pub struct Cluster {
     pub voter_sets: VoterSets,
     /// Rounds in a row without a PD leader.
     pub leader_failures: u32,
-    /// The PD leader runs release 0.1.0, which provides no topology.
-    pub is_leader_outdated: bool,
     pub members: Vec<Member>,
     pub nodes: BTreeMap<String, Node>,
     pub links: Observations,
@@ -186,7 +166,7 @@ impl Cluster {
 
     /// What impairs the writes of a node that responds.
     pub fn write_state(&self, address: &str) -> WriteState {
-        let state = self.report(address).and_then(|report| report.state.as_ref());
+        let state = self.report(address).map(|report| &report.state);
         state.and_then(|state| state.writes.get(address)).cloned().unwrap_or_default()
     }
 
@@ -419,13 +399,7 @@ impl Collector {
             return Ok(body);
         }
         let leader = leader.ok_or_else(|| Error::unavailable("PD has no leader"))?;
-        match self.client.get(&leader.address, path, TIMEOUT).await {
-            Err(error) if error.status() == 404 => Err(Error::new(
-                error.status(),
-                "the PD leader runs a release without the dashboard",
-            )),
-            outcome => outcome,
-        }
+        self.client.get(&leader.address, path, TIMEOUT).await
     }
 
     fn members(&self) -> Vec<Member> {
@@ -450,7 +424,6 @@ impl Collector {
         (cluster.time_ms, cluster.members) = (WallTime::now().0, self.members());
         let is_starting = cluster.topology.stores.is_empty();
         let topology = self.ask_leader(TOPOLOGY_PATH).await.and_then(|body| client::parse(&body));
-        cluster.is_leader_outdated = topology.as_ref().is_err_and(|error| error.status() == 404);
         match topology {
             Ok(topology) => cluster.set_topology(topology),
             Err(_) => cluster.leader_failures += 1,
@@ -481,8 +454,8 @@ impl Collector {
         }
     }
 
-    /// Returns the journals of the leader and of the remaining members. A follower needs only the leader's, unless that runs
-    /// release 0.2.0.
+    /// Returns the journals of the leader and of the remaining members. A follower needs only the leader's, unless that is still
+    /// starting.
     async fn other_journals(&self) -> (Option<Journal>, Vec<Journal>) {
         let status = self.pd.status();
         let leader = status.leader.filter(|leader| *leader != status.me);
@@ -523,11 +496,11 @@ impl Collector {
             let old = previous.remove(&address).unwrap_or_default();
             let (direct_failures, old_offset_ms) = (old.direct_failures + 1, old.clock_offset_ms);
             let mut node = match (poll.direct, poll.relayed) {
-                (Ok((body, clock_offset_ms)), _) => old.with_report(client::parse(&body).ok(), clock_offset_ms, cluster.time_ms),
+                (Ok((body, clock_offset_ms)), _) => old.with_report(client::parse(&body).ok(), clock_offset_ms),
                 (Err(Error::Rejected { .. }), _) => Node::default(),
                 (Err(Error::Unreachable { .. }), Some(body)) => Node {
                     direct_failures,
-                    ..old.with_report(client::parse(&body).ok(), old_offset_ms, cluster.time_ms)
+                    ..old.with_report(client::parse(&body).ok(), old_offset_ms)
                 },
                 (Err(Error::Unreachable { .. }), None) => Node {
                     direct_failures,

@@ -71,7 +71,7 @@ pub struct Reason {
     pub code: String,
     pub message: String,
     pub action: String,
-    /// The addresses of the affected nodes. Release 0.2.0 lists none.
+    /// The addresses of the affected nodes.
     #[serde(default)]
     pub nodes: Vec<String>,
     /// When it was first observed, in milliseconds since the Unix epoch.
@@ -128,10 +128,7 @@ impl Health {
 
     /// The health as seen by a node that reaches no PD member.
     pub(crate) fn without_pd(error: &crate::Error) -> Health {
-        let finding = match error.status().as_u16() {
-            404 => Finding::new(Condition::PdOutdated),
-            _ => Finding::with_detail(Condition::PdUnreachable, error),
-        };
+        let finding = Finding::with_detail(Condition::PdUnreachable, error);
         Health::of(vec![finding], &Journal::default())
     }
 

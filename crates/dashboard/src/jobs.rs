@@ -28,7 +28,7 @@ pub struct JobsView {
     running: Vec<Job>,
     unfinished: Vec<Job>,
     backups: Vec<Problem>,
-    /// The role of the cluster. A leader of a release before 0.6.0 reports none.
+    /// The role of the cluster.
     pub role: Option<String>,
     roles: Vec<Problem>,
 }

@@ -167,7 +167,7 @@ impl Journal {
             let change = match self.runs.get(address) {
                 None => format!("started with version {version}"),
                 Some(old) if old.version != version => format!("changed from version {} to {version}", old.version),
-                Some(_) if report.state.as_ref().is_some_and(|state| state.has_crashed) => "restarted after a crash".to_owned(),
+                Some(_) if report.state.has_crashed => "restarted after a crash".to_owned(),
                 Some(_) => "restarted".to_owned(),
             };
             // A crash loop would displace all other events.

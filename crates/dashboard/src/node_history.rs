@@ -19,7 +19,7 @@ const FIELDS: [Field; 14] = [
     ("write_p99", |report, _| report.rates.writes.quantile(0.99)),
     ("log_p99", |report, _| report.rates.log_writes.quantile(0.99)),
     ("tso_p99", |report, _| report.rates.timestamps.quantile(0.99)),
-    ("cpu", |report, _| report.cpu()),
+    ("cpu", |report, _| Some(report.rates.cpu_seconds)),
     ("memory", |report, _| report.gauges.memory_bytes.map(|bytes| bytes as f64)),
     ("open_files", |report, _| report.gauges.open_files.map(|files| files as f64)),
     ("regions", |_, store| Some(store?.regions as f64)),

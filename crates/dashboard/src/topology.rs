@@ -61,7 +61,7 @@ pub struct Topology {
     pub etcd_bytes: usize,
     /// The names of the keyspaces that have reached their space quota.
     pub full_keyspaces: Vec<String>,
-    /// The ids of the sending and the receiving store. Releases up to 0.5.0 provide neither this nor the following fields.
+    /// The ids of the sending and the receiving store.
     pub broken_links: Vec<(u64, u64)>,
     pub zones: Zones,
     pub repair: Repair,

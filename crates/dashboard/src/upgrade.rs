@@ -1,6 +1,6 @@
 //! Asks the nodes for their cluster levels, and serves the request that raises the level.
 //!
-//! `ferrite ctl upgrade` runs the [`Survey`] itself, so it also works while the PD leader runs an older release. The leader
+//! `ferrite ctl upgrade` runs the [`Survey`] itself, so it also works while the PD leader runs the previous release. The leader
 //! repeats it before it raises the level. PD's state machine handles the nodes that change after that.
 
 use std::sync::Arc;
@@ -24,8 +24,8 @@ const LEVELS_PATH: &str = "/dashboard/api/levels";
 /// A `POST` to this path and `/LEVEL` raises the level. The status 409 means that nothing was changed.
 pub(crate) const RAISE_PATH: &str = "/pd/api/v1/admin/cluster-level";
 
-/// The levels of one node. The default describes the releases up to 0.3.0, which do not report them.
-#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+/// The levels of one node.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub struct Levels {
     /// The highest level that its binary supports.
     pub supported: ClusterLevel,
@@ -48,6 +48,13 @@ pub struct Survey {
     pub nodes: Vec<Node>,
     /// The highest level that a PD member has recorded.
     pub level: ClusterLevel,
+}
+
+impl Levels {
+    /// Asks the store or PD member at `address`.
+    pub async fn ask(client: &Client, address: &str) -> Result<Levels, Error> {
+        client.json(address, LEVELS_PATH, TIMEOUT).await
+    }
 }
 
 impl Survey {
@@ -98,10 +105,7 @@ impl Survey {
 
 impl Node {
     async fn probe(client: &Client, name: String, address: String) -> Node {
-        let levels = match client.json(&address, LEVELS_PATH, TIMEOUT).await {
-            Err(error) if error.status() == StatusCode::NOT_FOUND => Ok(Levels::default()),
-            levels => levels,
-        };
+        let levels = Levels::ask(client, &address).await;
         Node { name, address, levels }
     }
 }

@@ -7,8 +7,8 @@ import { el, stats, tabs } from './dom.mjs';
 import { eventList } from './events.mjs';
 import * as format from './format.mjs';
 
-/** Release 0.2.0 calls itself 0.1.0, and its collectors do not correct that. @type {(node: ClusterNode) => string} */
-export const version = node => node.version ?? node.process?.version.split(' ')[0].replace('0.1.0', '0.2.0') ?? '–';
+/** @type {(node: ClusterNode) => string} */
+export const version = node => node.version ?? node.process?.version.split(' ')[0] ?? '–';
 
 /** @type {(history: History) => HTMLElement[]} */
 const processCharts = history => [

@@ -82,7 +82,7 @@ const zoneCards = zones => {
 
 /** Charts with a line per store. @type {(stores: Store[]) => Promise<HTMLElement[]>} */
 const comparison = async stores => {
-  // Release 0.2.0 keeps no history per node, and the tables are still useful without it.
+  // The tables are still useful if the histories fail to load.
   const requests = stores.map(({ address }) => get('node-history', { address, seconds: '900' }));
   const histories = await Promise.all(requests).catch(() => []);
   if (histories.length === 0) return [];

@@ -45,7 +45,7 @@ impl Collector {
             .await
     }
 
-    /// Returns the broken links that start at the other members. Releases up to 0.5.0 know none.
+    /// Returns the broken links that start at the other members.
     pub(super) async fn links_of_others(&self, cluster: &Cluster) -> Vec<Pair> {
         let others = cluster.members.iter().filter(|member| !member.is_me);
         let found = join_all(others.map(|member| self.links_of(cluster, &member.address))).await;

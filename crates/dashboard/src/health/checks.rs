@@ -7,7 +7,6 @@ use base::ClusterLevel;
 use pd::etcd::ORDINARY_BYTES_MAX;
 
 use super::Condition::{self, *};
-use super::readiness::is_crash_loop;
 use super::{Finding, NAMES_MAX, links, zones};
 use crate::collector::{Cluster, FAILURES_MAX};
 use crate::topology::Store;
@@ -56,9 +55,7 @@ pub fn findings(cluster: &Cluster) -> Vec<Finding> {
 
 fn check_pd(cluster: &Cluster, found: &mut Vec<Finding>) {
     let has_stores = !cluster.topology.stores.is_empty();
-    if cluster.is_leader_outdated {
-        found.push(Finding::new(PdOutdated));
-    } else if cluster.leader_failures >= if has_stores { FAILURES_MAX } else { 1 } {
+    if cluster.leader_failures >= if has_stores { FAILURES_MAX } else { 1 } {
         found.push(Finding::new(PdNoLeader));
     } else if !has_stores {
         found.push(Finding::new(NoStores));
@@ -137,7 +134,7 @@ fn check_rollbacks(cluster: &Cluster, found: &mut Vec<Finding>) {
 /// Uses the latest report also of a node that is down, because stopping it does not end a fork.
 fn check_forks(cluster: &Cluster, found: &mut Vec<Finding>) {
     let forked = |address: &String| {
-        let state = cluster.nodes.get(address)?.report.as_ref()?.state.as_ref()?;
+        let state = &cluster.nodes.get(address)?.report.as_ref()?.state;
         Some(state.writes.get(address)?.forked_replicas).filter(|replicas| *replicas > 0)
     };
     for store in &cluster.topology.stores {
@@ -178,7 +175,7 @@ fn recovery_advice(cluster: &Cluster) -> String {
 
 fn check_requests(cluster: &Cluster, found: &mut Vec<Finding>) {
     for (address, _, report) in cluster.processes() {
-        let Some(state) = &report.state else { continue };
+        let state = &report.state;
         if state.are_requests_failing {
             found.push(Finding::on_node(RequestsFailing, address, address.clone()));
         } else if state.are_requests_slow {
@@ -301,11 +298,7 @@ fn check_processes(cluster: &Cluster, found: &mut Vec<Finding>) {
         let Some(report) = node.report.as_ref().filter(|report| seen.insert(report.process)) else {
             continue;
         };
-        let is_crash_looping = match &report.state {
-            Some(state) => state.is_crash_looping && cluster.responds(address),
-            None => is_crash_loop(&node.restarts_ms, cluster.time_ms),
-        };
-        if is_crash_looping {
+        if report.state.is_crash_looping && cluster.responds(address) {
             found.push(Finding::on_node(CrashLoop, address, label.clone()));
         }
         if report.gauges.is_master_key_lost && cluster.responds(address) {
@@ -317,8 +310,8 @@ fn check_processes(cluster: &Cluster, found: &mut Vec<Finding>) {
         }
         // Without a PD leader, no node is ready.
         let is_unready = node.unready_polls >= FAILURES_MAX && node.failures == 0 && cluster.leader_failures == 0;
-        if let Some(state) = report.state.as_ref().filter(|_| is_unready) {
-            let text = format!("{label}, because {}", state.obstacles.join(" and "));
+        if is_unready {
+            let text = format!("{label}, because {}", report.state.obstacles.join(" and "));
             found.push(Finding::on_node(NodeNotReady, address, text));
         }
         versions.insert(report.release());

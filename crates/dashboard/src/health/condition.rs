@@ -83,8 +83,6 @@ conditions! {
     CaExpired: "ca_expired", Critical, Node, "CA certificate expired",
         "Add a new CA to the CA file of every node and client, and then issue new certificates with it.";
 
-    PdOutdated: "pd_outdated", Warning, Cluster, "PD runs a release that does not report the cluster's health",
-        "Upgrade the PD members.";
     PdMemberDown: "pd_member_down", Warning, Cluster, "PD member down",
         "Start or replace it.";
     StoreDown: "store_down", Warning, Cluster, "Store down",

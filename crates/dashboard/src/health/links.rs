@@ -49,7 +49,7 @@ impl Cluster {
     /// Returns true if the node responds to some member, or its process responds at another address.
     pub fn runs(&self, address: &str) -> bool {
         self.responds(address) || {
-            let mut states = self.processes().filter_map(|(.., report)| report.state.as_ref());
+            let mut states = self.processes().map(|(.., report)| &report.state);
             states.any(|state| state.writes.contains_key(address))
         }
     }
@@ -158,7 +158,7 @@ impl Cluster {
 
     /// Decides for a store whose heartbeats do not arrive. One that could send them, but has stuck threads, counts as down.
     fn is_cut_off_from_pd(&self, store: &Store) -> bool {
-        match self.report(&store.address).and_then(|report| report.state.as_ref()) {
+        match self.report(&store.address).map(|report| &report.state) {
             Some(state) => self.leader_failures == 0 && state.obstacles.contains(&Obstacle::StoreWithoutPd.to_string()),
             None => self.is_heard(store),
         }

@@ -35,7 +35,6 @@ pub fn export(health: Option<&Health>, is_ready: bool, addresses: &[String]) {
 }
 
 pub(super) fn holds_at(health: &Health, condition: Condition, addresses: &[String]) -> bool {
-    // A collector of release 0.2.0 does not name the nodes.
     let is_local = |reason: &Reason| reason.nodes.is_empty() || reason.nodes.iter().any(|node| addresses.contains(node));
     let mut reasons = health.reasons.iter().filter(|reason| reason.is(condition));
     reasons.any(|reason| condition.scope() == Scope::Cluster || is_local(reason))

@@ -71,14 +71,14 @@ pub struct NodeState {
     pub is_crash_looping: bool,
     /// Idle regions that wait for their turn to elect a leader or to catch up.
     pub queued_regions: u64,
-    /// By the address of the store or PD member. Release 0.3.0 reports neither this nor the following fields.
+    /// By the address of the store or PD member.
     pub writes: BTreeMap<String, WriteState>,
     pub are_requests_failing: bool,
     pub are_requests_slow: bool,
     /// The process could not start again.
     pub is_master_key_lost: bool,
     /// For each store of the process: the other stores, and whether the links from and to each are broken. A collector's poll
-    /// leaves this out, as do releases up to 0.5.0.
+    /// leaves this out.
     pub links: BTreeMap<u64, Vec<(u64, bool, bool)>>,
 }
 

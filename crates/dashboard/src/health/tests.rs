@@ -35,7 +35,7 @@ pub fn healthy(stores: u64) -> Cluster {
             process: id,
             version: "0.3.0 (commit)".into(),
             uptime_seconds: 1,
-            state: Some(NodeState::default()),
+            state: NodeState::default(),
             ..Report::default()
         };
         cluster.nodes.entry(address.clone()).or_default().report = Some(report);
@@ -60,11 +60,11 @@ pub fn report(cluster: &mut Cluster) -> &mut Report {
 }
 
 pub fn state(cluster: &mut Cluster) -> &mut NodeState {
-    report(cluster).state.as_mut().unwrap()
+    &mut report(cluster).state
 }
 
 fn writes(cluster: &mut Cluster, id: u64) -> &mut WriteState {
-    let state = node(cluster, id).report.as_mut().unwrap().state.as_mut().unwrap();
+    let state = &mut node(cluster, id).report.as_mut().unwrap().state;
     state.writes.entry(format!("db-{id}")).or_default()
 }
 
@@ -126,7 +126,6 @@ fn health_with(condition: Condition) -> Health {
         AllStoresCorrupt => (1..=3).for_each(|id| node(c, id).report.as_mut().unwrap().gauges.corrupt_replicas = 1),
         CertificateExpired => report(c).gauges.certificate_expiry = Some(999),
         CaExpired => report(c).gauges.ca_expiry = Some(999),
-        PdOutdated => (c.is_leader_outdated, c.leader_failures) = (true, 9),
         PdMemberDown => node(c, 0).failures = 2,
         StoreDown => node(c, 1).failures = 2,
         LinkBroken => c.topology.broken_links.push((2, 1)),
@@ -174,7 +173,7 @@ fn health_with(condition: Condition) -> Health {
         CorruptionRepaired => report(c).gauges.corrupt_blocks = 1,
         StoreDraining => c.topology.stores[0].is_being_removed = true,
         MixedVersions => report(c).version = "0.1.0 (commit)".into(),
-        UpgradeUnfinished => c.topology.cluster_level = ClusterLevel::V0_3,
+        UpgradeUnfinished => c.topology.cluster_level = ClusterLevel::OLDEST,
         SingleStore => c.topology.stores.truncate(1),
         JobRunning => add_job(c, "running", "restore"),
     }
@@ -354,11 +353,6 @@ fn crash_loop_lasts_until_the_node_has_been_stable() {
     assert!(is_loop(&[0, 3, 6], 65) && !is_loop(&[0, 3, 6], 66));
     assert!(is_loop(&[0, 240, 480], 959) && !is_loop(&[0, 240, 480], 960));
     assert!(!is_loop(&[0, 3600, 7200], 7201));
-    let restart_old_release = |c: &mut Cluster| {
-        report(c).state = None;
-        node(c, 1).restarts_ms = vec![c.time_ms; 3];
-    };
-    assert_eq!(codes_after(restart_old_release), "crash_loop");
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! Upgrades that have begun. `cargo xtask cluster remedies` builds the releases that two of the cases start from.
+//! Upgrades that have begun. `cargo xtask cluster remedies` builds the previous release, from which one case starts.
 
 use dashboard::Condition::*;
 
@@ -7,7 +7,6 @@ use super::{Outcome, Site};
 cases! {
     quick upgrade_unfinished: UpgradeUnfinished;
     long mixed_versions: MixedVersions;
-    long pd_outdated: PdOutdated;
 }
 
 fn upgrade_unfinished() -> Outcome {
@@ -22,9 +21,9 @@ fn upgrade_unfinished() -> Outcome {
     site.finish()
 }
 
-/// Starts the binary that the environment variable `variable` names.
-fn released_site(variable: &str) -> Site {
-    let binary = std::env::var(variable).unwrap_or_else(|_| panic!("set {variable}, or run `cargo xtask cluster remedies`"));
+/// Starts the previous release.
+fn released_site() -> Site {
+    let binary = std::env::var("FERRITE_RELEASED").expect("set FERRITE_RELEASED, or run `cargo xtask cluster remedies`");
     let mut site = Site::stopped("", |_, _| {});
     site.cluster.nodes.iter_mut().for_each(|node| node.set_binary(&binary));
     site.boot();
@@ -38,18 +37,9 @@ fn upgrade(site: &mut Site, node: usize) {
 }
 
 fn mixed_versions() -> Outcome {
-    let mut site = released_site("FERRITE_RELEASED");
+    let mut site = released_site();
     upgrade(&mut site, 0);
     site.must_report(MixedVersions, "Upgrade the remaining nodes");
-    (1..3).for_each(|node| upgrade(&mut site, node));
-    site.finish()
-}
-
-fn pd_outdated() -> Outcome {
-    let mut site = released_site("FERRITE_FIRST_RELEASE");
-    upgrade(&mut site, 0);
-    site.retry(&["member", "transfer-leader", "pd-3"]);
-    site.must_report(PdOutdated, "Upgrade the PD members");
     (1..3).for_each(|node| upgrade(&mut site, node));
     site.finish()
 }
