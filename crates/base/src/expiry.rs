@@ -46,7 +46,7 @@ pub const SECONDS_MAX: u64 = 1 << 36;
 
 /// The time from which a put is absent. [`Expiry::NEVER`] is the default, and is later than any other.
 ///
-/// A whole second is stored and sent in the forms of cluster level 4. Only an expiry with a fraction needs level 5.
+/// A whole second is stored and sent in a shorter form than an expiry with a fraction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Expiry(u64);
 

@@ -53,7 +53,7 @@ const SPAN_UNITS: [(&str, u64); 6] = [
     ("us", 1_000),
     ("ns", 1),
 ];
-/// Accepted but never printed, because Go and release 0.1.0 cannot parse days.
+/// Accepted but never printed, because Go cannot parse days.
 const SPAN_INPUT_UNITS: [(&str, u64); 2] = [("d", 86_400_000_000_000), ("µs", 1_000)];
 /// Parsed bytes and nanoseconds are below this, so that the sum of two does not overflow.
 const VALUE_LIMIT: u64 = u64::MAX / 2;

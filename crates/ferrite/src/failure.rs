@@ -50,6 +50,8 @@ pub enum Failure {
         "PD's data is older than this store's: PD issues id {next}, but the store already uses {used}; stop PD, and skip ahead with `ferrite ctl offline unsafe-recover-pd`"
     )]
     PdRolledBack { next: u64, used: u64 },
+    #[error(transparent)]
+    TooOld(#[from] base::level::TooOld),
     #[error("open the placement driver's data in {}", .dir.display())]
     PdData { dir: PathBuf, source: pd::log::Error },
 }

@@ -206,7 +206,8 @@ impl Node {
         }
         let mut pd = None;
         if let Some(ports) = ports.pd {
-            let prepared = PreparedPd::new(config, security, &data.path().join("pd"), ports, encryption).await?;
+            let own_store = store.as_ref().map(PreparedStore::address);
+            let prepared = PreparedPd::new(config, security, &data.path().join("pd"), ports, own_store, encryption).await?;
             if let Some(store) = &mut store {
                 let checked = combined::prepare_store(config, security, &prepared, store).await;
                 checked.map_err(|error| with_advice(error, true))?;

@@ -31,7 +31,7 @@ pub const PEER_USER_AGENT: &str = "ferrite-peer";
 /// nothing for PD's leader. The user agent is the only header that a channel can add to all its requests.
 pub const ENTRY_USER_AGENT: &str = "ferrite-entry/";
 
-/// A word in the user agent, which asks a PD follower to pass all requests on to its leader. Releases before 0.6.0 ignore it.
+/// A word in the user agent, which asks a PD follower to pass all requests on to its leader.
 pub const RELAY_USER_AGENT: &str = "ferrite-relay";
 
 /// Marks a response that a PD follower has received from its leader.

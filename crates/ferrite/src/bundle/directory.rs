@@ -91,7 +91,7 @@ impl Directory {
                 let mut bytes = [0_u8; 32];
                 let read = File::open("/dev/urandom").and_then(|mut random| random.read_exact(&mut bytes));
                 read.context("read /dev/urandom")?;
-                private_file::write(&path, &(bytes.map(|byte| format!("{byte:02x}")).concat() + "\n"))?;
+                private_file::write(&path, &(hex::encode(bytes) + "\n"))?;
             }
             MasterKey::load(&KeySource::File { path })?;
         }

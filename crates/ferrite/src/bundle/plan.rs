@@ -26,8 +26,6 @@ pub const SOURCE: &str = "primary";
 const HEADER: &str = "# Written by `ferrite bundle install`, which keeps your edits when you repeat it.";
 
 /// The content of `cluster.toml`. It has no `Debug`, because a URL may contain credentials.
-///
-/// Release 0.5.0 rejects the keys after `known-hosts`, so each is written only if it is in use.
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
 pub struct Plan {

@@ -1,6 +1,7 @@
 //! Runs the PD member of a process: its on-disk state, threads and listeners.
 
 mod failed_stores;
+pub(super) mod floor;
 mod join_file;
 mod prepared;
 mod relocate;
@@ -325,25 +326,24 @@ async fn enter_group(
 /// Waits until the other members determine the first log of `me`. Fails if none of them belongs to `cluster`.
 async fn initial_log(config: &Config, cluster: Option<ClusterId>, me: &Member, dialer: &Dialer) -> Result<Stored, Failure> {
     let found = bootstrap::initial_log(&bootstrap_mode(config), me, cluster, dialer).await;
-    found.ok_or_else(|| Failure::PdLost {
+    let (stored, members) = found.ok_or_else(|| Failure::PdLost {
         data_dir: config.server.data_dir.clone(),
         cluster: cluster.unwrap_or_default(),
-    })
+    })?;
+    floor::check_group(&members, dialer).await?;
+    Ok(stored)
 }
 
 /// Returns the level of the cluster that this member may yet have to initialize.
 async fn level_if_new(stored: &Stored, me: &Member, dialer: &Dialer) -> anyhow::Result<ClusterLevel> {
     if stored.is_empty() || pd::recovery::state(stored)?.cluster.is_some() {
-        return Ok(ClusterLevel::default());
+        return Ok(ClusterLevel::OLDEST);
     }
-    let level = bootstrap::founding_level(&stored.identity.founders, me, dialer).await;
     // The upgrade tests create an unfinished upgrade this way when they have no binary of the previous release.
-    // The variable counts the levels to go back.
-    if let Ok(back) = std::env::var("FERRITE_TEST_PREVIOUS_LEVEL") {
-        let back: u32 = back.parse().context("FERRITE_TEST_PREVIOUS_LEVEL must be a number")?;
-        return Ok(level.min(u32::from(ClusterLevel::NEWEST).saturating_sub(back).into()));
+    if cfg!(debug_assertions) && std::env::var_os("FERRITE_TEST_PREVIOUS_LEVEL").is_some() {
+        return Ok(ClusterLevel::OLDEST);
     }
-    Ok(level)
+    Ok(bootstrap::founding_level(&stored.identity.founders, me, dialer).await)
 }
 
 async fn write(mut log: FileLog, stored: Stored) -> anyhow::Result<FileLog> {
@@ -361,7 +361,9 @@ async fn wait_for_leader(handle: &Handle) -> anyhow::Result<()> {
         let handle = handle.clone();
         let found = blocking(move || {
             let deadline = MonoTime::now() + LEADER_LOG_INTERVAL;
-            let leads = |status: &pd::Status| status.cluster.is_some() && status.leader.is_some();
+            let leads = |status: &pd::Status| {
+                status.cluster.is_some() && status.leader.is_some() && status.cluster_level >= ClusterLevel::OLDEST
+            };
             Ok(handle.wait_for(deadline, |status| status.removed || leads(status)))
         });
         if found.await? {

@@ -75,9 +75,8 @@ else
   role=(--role store --join "$FERRITE_PD_ADDR")
 fi
 
-# Release 0.3.0 rejects this option. Its pods read the same file and script during an upgrade, and after a return to it.
 entry=()
-if [[ -n ${ENTRY_ADDR:-} && $(ferrite server --help) == *--entry-addr* ]]; then
+if [[ -n ${ENTRY_ADDR:-} ]]; then
   entry=(--entry-addr "$ENTRY_ADDR")
 fi
 exec ferrite server --config /run/ferrite/config/ferrite.toml --advertise-addr "$POD_HOST:20160" --labels "$labels" \

@@ -4,7 +4,7 @@ use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use base::ClusterId;
+use base::{ClusterId, ClusterLevel};
 use net::listen;
 use net::security::Security;
 use pd::log::Stored;
@@ -15,7 +15,7 @@ use pd_server::peers::relocate::Plan;
 use proto::ferrite_pd::Member;
 use proto::ferrite_tenant::Enforcement;
 
-use super::{initial_identity, initial_log, relocate, serve_peers, store_cluster};
+use super::{bootstrap_mode, floor, initial_identity, initial_log, relocate, serve_peers, store_cluster};
 use crate::config::{Config, strip_scheme};
 use crate::encryption::Encryption;
 use crate::failure::Failure;
@@ -59,12 +59,14 @@ impl PdPorts {
 }
 
 impl PreparedPd {
-    /// Inspects `dir`, which need not exist. Waits for the other members if this one has moved or has lost its data.
+    /// Inspects `dir`, which need not exist. Waits for the other members if this one has moved, has lost its data, or has data
+    /// below the floor. `own_store` is the address of the store in the same process.
     pub async fn new(
         config: &Config,
         security: &Security,
         dir: &Path,
         ports: PdPorts,
+        own_store: Option<&str>,
         encryption: &Arc<Encryption>,
     ) -> anyhow::Result<PreparedPd> {
         let address = advertised_address(&config.pd.advertise_addr, ports.client.local_addr()?);
@@ -90,6 +92,23 @@ impl PreparedPd {
         }
         kv_server::tasks::tenants::check_can_enforce(&security.tenants)?;
         let identity = initial_identity(config, &stored);
+        // A member that leaves its group after a move has no peers there, and the new group's members are checked when it joins.
+        if state.cluster.is_some() && state.level < ClusterLevel::OLDEST && plan.is_none_or(|plan| plan == Plan::Stay) {
+            let waiter = floor::Waiter {
+                me: &me,
+                group: identity.group,
+                state: &state,
+                own_store,
+            };
+            let handle = Handle::not_started(identity.member);
+            let peers = Peers::new(handle.clone(), me.clone(), identity.clone());
+            let listener = serve_peers(config, security, ports.for_peers().try_clone()?, &handle, &peers)?;
+            let waited = waiter
+                .wait(bootstrap_mode(config).urls(&security.dialer), &security.dialer)
+                .await;
+            listener.stop(config.server.drain.0).await;
+            waited.map_err(Failure::TooOld)?;
+        }
         if identity.group == 0
             && let Some(cluster) = store_cluster(dir, encryption).await?
         {

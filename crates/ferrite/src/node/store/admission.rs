@@ -40,6 +40,10 @@ impl ClusterView {
     pub async fn ask(link: &dyn PdLink, store: &PreparedStore) -> anyhow::Result<ClusterView> {
         let mut view = ClusterView::of_id(link.cluster());
         view.level = link.cluster_level(deadline()).await.context("get the cluster level")?;
+        if view.level < ClusterLevel::OLDEST {
+            // Such a PD may not know the other requests, and they would allocate an ID.
+            return Ok(view);
+        }
         let id = store.identity.map(|identity| identity.store);
         if id.is_some() {
             view.id_next = Some(link.alloc_ids(1, deadline()).await.context("allocate an id")?);
@@ -91,7 +95,8 @@ impl ClusterView {
         let first_peer = state.first_regions.first().and_then(|region| region.peers.first());
         ClusterView {
             cluster: state.cluster,
-            level: state.cluster_level(),
+            // The member raises a lower level before it serves.
+            level: state.level.max(ClusterLevel::OLDEST),
             id_next: Some(state.id_next),
             is_removed: own.is_some_and(is_tombstone),
             stores: state
@@ -168,6 +173,9 @@ pub async fn check(config: &Config, security: &Security, store: &PreparedStore, 
             }
             .into());
         }
+    }
+    view.level.check_floor("the cluster").map_err(Failure::TooOld)?;
+    if let Some(identity) = store.identity {
         view.check_pd_is_current(identity.id_max)?;
         if let Some(registered) = view.store(identity.store) {
             duplicate::check(store, view.cluster, registered, &security.dialer).await?;

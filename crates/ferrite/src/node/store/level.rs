@@ -28,15 +28,19 @@ pub struct LevelFollower {
 impl LevelFollower {
     /// Loads the level. Call it after PD has accepted the store, and before the store serves requests.
     pub async fn start(link: Arc<dyn PdLink>, engine: Arc<dyn Engine>) -> anyhow::Result<LevelFollower> {
-        let (level, recorded) = (SharedLevel::default(), store::read_level(&*engine)?);
-        level.raise(recorded);
-        engine.set_cluster_level(recorded);
+        let recorded = store::read_level(&*engine)?;
         let current = link.cluster_level(deadline()).await.context("get the cluster level")?;
+        current.check_floor("the cluster")?;
         if current < recorded {
             warn!(%current, %recorded, "PD has lost the cluster level; run `ferrite ctl upgrade finish`");
         }
+        let level = SharedLevel::default();
         let follower = LevelFollower { level, link, engine };
-        follower.adopt(current).await?;
+        if recorded < current {
+            follower.record(current).await?;
+        }
+        follower.level.raise(recorded);
+        follower.engine.set_cluster_level(recorded);
         Ok(follower)
     }
 
@@ -55,8 +59,9 @@ impl LevelFollower {
         while self.level.get() < ClusterLevel::NEWEST {
             tokio::time::sleep(POLL_INTERVAL).await;
             match self.link.cluster_level(deadline()).await {
+                Ok(current) if current <= self.level.get() => {}
                 Ok(current) => {
-                    if let Err(error) = self.adopt(current).await {
+                    if let Err(error) = self.record(current).await {
                         warn!(error = format!("{error:#}"), "failed to follow the cluster level");
                     }
                 }
@@ -66,18 +71,16 @@ impl LevelFollower {
         }
     }
 
-    async fn adopt(&self, level: ClusterLevel) -> anyhow::Result<()> {
+    async fn record(&self, level: ClusterLevel) -> anyhow::Result<()> {
         ensure!(
             level <= ClusterLevel::NEWEST,
             "this release does not support cluster level {level}"
         );
-        if level > self.level.get() {
-            let engine = self.engine.clone();
-            blocking(move || store::raise_level(&*engine, level).context("record the cluster level")).await?;
-            self.engine.set_cluster_level(level);
-            self.level.raise(level);
-            info!(%level, "the store has recorded the cluster level");
-        }
+        let engine = self.engine.clone();
+        blocking(move || store::raise_level(&*engine, level).context("record the cluster level")).await?;
+        self.engine.set_cluster_level(level);
+        self.level.raise(level);
+        info!(%level, "the store has recorded the cluster level");
         Ok(())
     }
 }

@@ -53,6 +53,10 @@ impl PreparedStore {
         })
     }
 
+    pub(in crate::node) fn address(&self) -> &str {
+        &self.address
+    }
+
     pub(in crate::node) fn cluster(&self) -> Option<ClusterId> {
         self.identity.map(|identity| identity.cluster)
     }
