@@ -11,8 +11,8 @@ use crypto::Key;
 use super::dir::{fatal, sync_dir};
 use super::log::{self, Writer};
 use super::manifest::Manifest;
+use super::migrate::format_1;
 use super::sst::tables_dir;
-use super::upgrade;
 use super::version::Version;
 use crate::disk::Disk;
 use crate::{Cf, Error, Result};
@@ -77,7 +77,7 @@ pub fn prepare(disk: &Disk, dir: &Path) -> Result<Format> {
         Key::default()
     };
     let (manifest, mut name, key) = match found {
-        Some((FORMAT_1, key)) => (Some(upgrade::convert(disk, dir)?), FORMAT_2, key),
+        Some((FORMAT_1, key)) => (Some(format_1::convert(disk, dir)?), FORMAT_2, key),
         Some((name, key)) => (None, name, key),
         None => (
             Some(Manifest::of(&Version::default(), None)),
@@ -97,7 +97,7 @@ pub fn prepare(disk: &Disk, dir: &Path) -> Result<Format> {
         name = if has_secrets { encrypted } else { name };
         write_format(dir, name, key)?;
     }
-    upgrade::remove_old_lists(dir)?;
+    format_1::remove_old_lists(dir)?;
     Ok(Format { name, key })
 }
 

@@ -4,15 +4,16 @@ use std::path::Path;
 use std::sync::Arc;
 
 use super::format::{self, FORMAT_1};
+use super::log;
 use super::manifest::{self, Manifest};
 use super::memtable::Memory;
+use super::migrate::format_1;
 use super::readers::{Current, Readers, Shared};
 use super::record::Body;
 use super::rows::Rows;
 use super::snapshot::View;
 use super::sst::Files;
 use super::version::Version;
-use super::{log, upgrade};
 use crate::disk::Disk;
 use crate::{Cf, Result, Snapshot};
 
@@ -26,7 +27,7 @@ pub fn peek(disk: &Disk, dir: &Path, cf: Cf) -> Result<Option<Arc<dyn Snapshot>>
     };
     let lock = format::lock(dir)?;
     let mut manifest = match name {
-        FORMAT_1 => upgrade::convert(disk, dir)?,
+        FORMAT_1 => format_1::convert(disk, dir)?,
         _ => Manifest::read(dir, disk.keyring())?.0,
     };
     let flushed = manifest.families.iter().map(|family| family.flushed).min().unwrap_or(0);

@@ -8,10 +8,10 @@ use std::path::Path;
 
 use xxhash_rust::xxh3::xxh3_128;
 
-use super::dir::sync_dir;
-use super::manifest::{ExtentRecord, FamilyRecord, Manifest, RunRecord};
-use super::sst::{Expected, Files, corrupt, read_error, take};
 use crate::disk::Disk;
+use crate::lsm::dir::sync_dir;
+use crate::lsm::manifest::{ExtentRecord, FamilyRecord, Manifest, RunRecord};
+use crate::lsm::sst::{Expected, Files, corrupt, read_error, take};
 use crate::{Cf, Error, Result};
 
 /// Names the current list (`v<number>`) and holds its checksum.
@@ -136,9 +136,9 @@ mod tests {
     use rand::rngs::SmallRng;
     use rand::{Rng, SeedableRng};
 
-    use super::super::record::Body;
-    use super::super::{format, log};
     use super::*;
+    use crate::lsm::record::Body;
+    use crate::lsm::{format, log};
     use crate::{Batch, Engine, EngineConfig, LsmEngine};
 
     fn key(number: u32) -> Bytes {

@@ -1,0 +1,3 @@
+//! Reads what earlier releases have written.
+
+pub(super) mod format_1;
