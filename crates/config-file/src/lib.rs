@@ -39,9 +39,18 @@ impl Source {
     /// Reads the file at `path`.
     pub fn read(path: &Path) -> Result<Source, LoadError> {
         let name = secret::hide_path(path).display().to_string();
-        match std::fs::read_to_string(path) {
-            Ok(text) => Ok(Source { name, text }),
-            Err(source) => Err(LoadError::Read { path: name, source }),
+        let bytes = match std::fs::read(path) {
+            Ok(bytes) => bytes,
+            Err(source) => return Err(LoadError::Read { path: name, source }),
+        };
+        let text = String::from_utf8_lossy(&bytes).into_owned();
+        let source = Source { name, text };
+        match str::from_utf8(&bytes) {
+            Ok(_) => Ok(source),
+            Err(error) => {
+                let line = source.line_at(error.valid_up_to());
+                Err(source.error(line, "TOML requires UTF-8; save the file in that encoding"))
+            }
         }
     }
 
@@ -109,12 +118,12 @@ impl Source {
 
 /// Returns the offset and the error of an option that should name a file, but holds a key. Errors, logs and support bundles show
 /// paths, so such a file must not load.
-pub fn find_key_as_path(text: &str) -> Option<(usize, String)> {
+fn find_key_as_path(text: &str) -> Option<(usize, String)> {
     key_as_path(DeTable::parse(text).ok()?.get_ref())
 }
 
 /// Removes keys from a parser's message, which quotes a value of the wrong type.
-pub fn without_keys(message: &str) -> String {
+fn without_keys(message: &str) -> String {
     Vec::from_iter(secret::redact(message).split('"').map(secret::hide)).join("\"")
 }
 
@@ -143,7 +152,7 @@ fn unknown_key(prefix: &str, key: &str, known: &[String]) -> String {
     let kebab = key.replace('_', "-");
     let hint = match known.iter().map(|known| (strsim::levenshtein(&kebab, known), known)).min() {
         Some((distance, closest)) if distance <= 1 + key.len() / 3 => format!("did you mean {prefix}{closest}?"),
-        _ => format!("expected one of {}", known.join(", ")),
+        _ => format!("remove it, or use one of {}", known.join(", ")),
     };
     format!("unknown key {prefix}{key}; {hint}")
 }
@@ -187,7 +196,7 @@ mod tests {
     fn all_unknown_keys_are_reported_in_file_order() {
         let error = parse("zzzzzz = 1\n[[pools]]\n[[pools]]\nsize_max = 2\n[logs]\n[log]\nlevle = 1\n").expect_err("is invalid");
         let expected = [
-            "f.toml:1: unknown key zzzzzz; expected one of log, pools",
+            "f.toml:1: unknown key zzzzzz; remove it, or use one of log, pools",
             "f.toml:4: unknown key pools.size_max; did you mean pools.size-max?",
             "f.toml:5: unknown key logs; did you mean log?",
             "f.toml:7: unknown key log.levle; did you mean log.level?",
@@ -208,6 +217,17 @@ mod tests {
             let error = parse(text).expect_err(text);
             assert!(error.starts_with("f.toml:2: ") && !error.contains("secret"), "{error}");
         }
+    }
+
+    #[test]
+    fn another_encoding_is_reported_with_its_line() {
+        let file = tempfile::NamedTempFile::new().expect("a file");
+        std::fs::write(&file, b"[log]\n# caf\xe9\n").expect("writes");
+        let error = Source::read(file.path()).err().expect("is invalid").to_string();
+        assert!(
+            error.ends_with(":2: TOML requires UTF-8; save the file in that encoding"),
+            "{error}"
+        );
     }
 
     #[test]

@@ -6,7 +6,7 @@ use std::path::Path;
 use serde::de::DeserializeOwned;
 use toml::{Table, Value};
 
-use crate::config::{Config, LoadError, load_table};
+use crate::config::{Config, LoadError};
 use crate::failure::Failure;
 
 /// The only security settings that may be ignored. What is left of a master key does not belong to the type in use.
@@ -46,7 +46,7 @@ impl Translation {
     /// Starts with the settings of a file.
     pub fn load(path: &Path) -> Result<Translation, LoadError> {
         let mut translation = Translation::default();
-        for (key, value) in load_table(path)? {
+        for (key, value) in config_file::Source::read(path)?.parse::<toml::Table>(&[])? {
             translation.flag(&key, Some(value));
         }
         Ok(translation)
