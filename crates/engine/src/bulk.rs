@@ -11,7 +11,7 @@ use crate::{Cf, Result};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LoadId(pub u64);
 
-/// The bulk loads of an engine. They require cluster level 6, because an earlier release would delete their files.
+/// The bulk loads of an engine.
 pub trait BulkLoader {
     /// Starts a load. This does no I/O.
     fn begin(&self) -> Box<dyn BulkWriter>;

@@ -38,7 +38,7 @@ impl Cf {
     /// The column families of raw requests. Transactions never touch them.
     pub const RAW: [Cf; 3] = [Cf::RawDefault, Cf::RawLock, Cf::RawWrite];
 
-    /// Returns true if the default engine may keep this family's large values in blob files. GC and scans read all values of the
+    /// Returns true if the engine may keep this family's large values in blob files. GC and scans read all values of the
     /// others.
     pub(crate) fn has_blobs(self) -> bool {
         self == Cf::Default || self.is_raw()

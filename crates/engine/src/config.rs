@@ -10,9 +10,6 @@ const COMPACTION_THREADS_MAX: usize = 32;
 section! { "engine",
     /// How a store keeps data on disk.
     pub struct EngineConfig {
-        /// `lsm`, of which `fjall` is an alias. Applies only to new data directories. `rocksdb`, in a build with
-        /// `--features rocksdb`, is deprecated: it lacks encryption, repair and write limits. See `docs/operate/leave-rocksdb.md`.
-        pub kind: Kind = Kind::Lsm,
         /// Size of the block cache, an eighth of which caches single rows. At least 1MiB. `0` chooses an eighth of the
         /// memory up to 256MiB, or a quarter of it if the process may use more than 4 cores and 8GiB.
         pub cache_size: ByteSize = ByteSize(0),
@@ -26,11 +23,11 @@ section! { "engine",
         /// Compression of new SSTs: `lz4`, or `none` for data that is already compressed.
         pub compression: Compression = Compression::Lz4,
         /// Compression of the bottom level, which holds most of the data. `inherit` follows `compression`. `auto` takes about half
-        /// of LZ4's space, with zstd and a dictionary in each SST. It acts as `inherit` below cluster level 6, or if `compression` is
-        /// `none`. `zstd` uses larger blocks instead of dictionaries, and release 0.2.0 cannot open its files. RocksDB ignores this.
+        /// of LZ4's space, with zstd and a dictionary in each SST. It acts as `inherit` if `compression` is `none`. `zstd` uses
+        /// larger blocks instead of dictionaries.
         pub bottom_compression: BottomCompression = BottomCompression::Auto,
-        /// Values of at least this size are stored in blob files, so that compactions move only their keys. Requires cluster
-        /// level 4. A lower threshold saves writes and slows down reads. `0` keeps all values in the SSTs. RocksDB ignores this.
+        /// Values of at least this size are stored in blob files, so that compactions move only their keys. A lower
+        /// threshold saves writes and slows down reads. `0` keeps all values in the SSTs.
         pub blob_threshold: ByteSize = ByteSize::kib(8),
         /// Bytes of SSTs and blob files per second that are read in the background to detect corruption. `0` disables the scrub.
         /// At most 1GiB.
@@ -38,26 +35,6 @@ section! { "engine",
         /// Read the blocks that requests miss in memory with io_uring, if the system allows it. Otherwise threads read them,
         /// which takes more CPU. `false` makes no io_uring system call.
         pub io_uring: bool = true,
-    }
-}
-
-/// The implementation of the on-disk engine.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum Kind {
-    Lsm,
-    /// The former name of `Lsm`. It is a separate variant so that a loaded configuration is printed as it was written.
-    Fjall,
-    /// Deprecated. Its directories still open.
-    RocksDb,
-}
-
-impl Kind {
-    /// The error for selecting RocksDB in a build without it.
-    pub(crate) const NO_ROCKSDB: &str = "this build has no RocksDB: build `ferrite` with `--features rocksdb`";
-
-    fn is_built(self) -> bool {
-        self != Kind::RocksDb || cfg!(feature = "rocksdb")
     }
 }
 
@@ -102,9 +79,6 @@ impl EngineConfig {
     /// Returns all validation errors, each with the option's name.
     pub fn validate(&self) -> Vec<String> {
         let mut faults = Vec::new();
-        if !self.kind.is_built() {
-            faults.push(format!("engine.kind = \"rocksdb\": {}", Kind::NO_ROCKSDB));
-        }
         if self.cache_size.0 != 0 && self.cache_size < ByteSize::mib(1) {
             faults.push(format!(
                 "engine.cache-size = {}: expected at least 1MiB, or 0",

@@ -2,7 +2,6 @@
 //!
 //! The [`Filter`] decides which pairs are obsolete. The engine decides when to compact, and which keys.
 
-use std::collections::VecDeque;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
@@ -12,8 +11,7 @@ use crate::{Cf, metrics};
 /// Visits the pairs of one compaction, and returns true to drop a pair.
 ///
 /// Keys ascend strictly, but any may be missing, because they are in other SSTs. Each pair was the current value of its key when
-/// the compaction began, so a pass may drop one pair because it has seen another. RocksDB does not guarantee this: its passes can
-/// also see pairs that were deleted or overwritten.
+/// the compaction began, so a pass may drop one pair because it has seen another.
 ///
 /// In `default` and the raw column families, a pass may see only the [tail](crate::VALUE_TAIL_BYTES) of a value.
 pub type Pass = Box<dyn FnMut(&[u8], &[u8]) -> bool + Send>;
@@ -21,36 +19,13 @@ pub type Pass = Box<dyn FnMut(&[u8], &[u8]) -> bool + Send>;
 /// Makes a [`Pass`] for each compaction.
 pub type Filter = Arc<dyn Fn() -> Pass + Send + Sync>;
 
-/// The filters of all column families at one moment. While it is held, later filters do not take effect.
-pub(crate) type Generation = Arc<[Option<Filter>; Cf::ALL.len()]>;
-
-/// The filters of an engine.
-pub(crate) struct Filters {
-    /// Oldest first, and never empty. Each change removes the generations that are not held.
-    generations: Mutex<VecDeque<Generation>>,
-}
-
-impl Default for Filters {
-    fn default() -> Filters {
-        Filters {
-            generations: Mutex::new(VecDeque::from([Generation::default()])),
-        }
-    }
-}
+/// The filters of an engine, by column family.
+#[derive(Default)]
+pub(crate) struct Filters(Mutex<[Option<Filter>; Cf::ALL.len()]>);
 
 impl Filters {
     pub fn set(&self, cf: Cf, filter: Filter) {
-        let mut generations = self.generations.lock();
-        let mut next = (**generations.back().expect("never empty")).clone();
-        next[cf as usize] = Some(filter);
-        generations.retain(is_held);
-        generations.push_back(Arc::new(next));
-    }
-
-    /// Pins the current generation, for a snapshot that compactions can affect.
-    #[cfg(any(test, feature = "rocksdb"))]
-    pub fn hold(&self) -> Generation {
-        self.generations.lock().back().expect("never empty").clone()
+        self.0.lock()[cf as usize] = Some(filter);
     }
 
     /// Starts a pass for a compaction of `cf`.
@@ -60,9 +35,7 @@ impl Filters {
 
     /// As [`Filters::begin`], but returns `None` if no filter is in force.
     pub fn maybe_begin(&self, cf: Cf) -> Option<Pass> {
-        let generations = self.generations.lock();
-        let in_force = generations.iter().find(|generation| is_held(generation));
-        let filter = in_force.or(generations.back()).expect("never empty")[cf as usize].as_ref()?;
+        let filter = self.0.lock()[cf as usize].clone()?;
         let (mut pass, mut last) = (filter(), Vec::new());
         Some(Box::new(move |key, value| {
             // An SST can keep older values of a key for snapshots. They follow the newest one.
@@ -79,10 +52,6 @@ impl Filters {
     }
 }
 
-fn is_held(generation: &Generation) -> bool {
-    Arc::strong_count(generation) > 1
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -97,17 +66,11 @@ mod tests {
     }
 
     #[test]
-    fn a_filter_comes_into_force_once_older_snapshots_are_gone() {
+    fn the_latest_filter_of_a_family_is_asked_about_each_key_once() {
         let filters = Filters::default();
-        let before_any = filters.hold();
         filters.set(Cf::Write, up_to(b"a"));
-        let of_first = filters.hold();
-        filters.set(Cf::Write, up_to(b"b"));
+        assert_eq!(dropped(&filters, Cf::Write), 1);
         filters.set(Cf::Write, up_to(b"c"));
-        assert_eq!(dropped(&filters, Cf::Write), 0);
-        drop(before_any);
-        assert_eq!(dropped(&filters, Cf::Write), 1, "each key is asked about once");
-        drop(of_first);
         assert_eq!((dropped(&filters, Cf::Write), dropped(&filters, Cf::Default)), (3, 0));
     }
 }

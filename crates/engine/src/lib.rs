@@ -3,8 +3,8 @@
 //! [`Engine`] provides column families, atomic batches across them, snapshots, bidirectional cursors, range deletion, sorted bulk
 //! ingestion, compaction filters, size estimates and explicit syncs. `raftstore` writes applied entries and Raft snapshots to it.
 //!
-//! Three implementations pass one conformance suite: memory (the test oracle), `lsm` (the default) and the deprecated RocksDB
-//! (feature `rocksdb`). The two on disk also pass a crash suite.
+//! Two implementations pass one conformance suite: [`MemEngine`], the test oracle, and [`LsmEngine`], which also passes a crash
+//! suite. [`migrate`] reads the directories of earlier releases.
 //!
 //! Invariants:
 //!
@@ -38,8 +38,6 @@ mod open;
 mod prefix;
 mod pressure;
 mod resources;
-#[cfg(feature = "rocksdb")]
-mod rocksdb;
 mod span;
 pub mod staging;
 mod stripe;
@@ -48,18 +46,16 @@ pub mod summary;
 mod tests;
 mod traits;
 
-#[cfg(feature = "rocksdb")]
-pub use self::rocksdb::RocksEngine;
 use batch::{Ascending, check_key, check_keys};
 pub use batch::{Batch, KEY_BYTES_MAX, Op};
 pub use cf::Cf;
 pub use change_watch::ChangeWatch;
-pub use config::{BottomCompression, Compression, EngineConfig, Kind};
+pub use config::{BottomCompression, Compression, EngineConfig};
 pub use error::{Error, Result};
 pub use filter::{Filter, Pass};
-pub use lsm::{LsmEngine, is_encrypted};
+pub use lsm::{LsmEngine, is_encrypted, migrate, open_read_only, peek};
 pub use memory::{Fault, MemEngine};
-pub use open::{open, open_on, peek, stored_kind};
+pub use open::{open, open_on};
 pub use pressure::{Backlog, Pressure};
 pub use resources::Resources;
 pub use traits::{Corruption, Cursor, Engine, Scrubbed, Shrunk, Snapshot, VALUE_TAIL_BYTES, VisitSize};

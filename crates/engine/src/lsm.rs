@@ -1,7 +1,6 @@
-//! [`LsmEngine`], the default engine: an LSM tree for each column family, with one WAL and one manifest for all.
+//! [`LsmEngine`], the on-disk engine: an LSM tree for each column family, with one WAL and one manifest for all.
 //!
-//! The SST format comes from the fjall project's `lsm-tree` crate. The WAL, the memtables and the levels
-//! are our own; `docs/internals/engine.md` explains why.
+//! The SST format extends that of the `lsm-tree` crate. `docs/internals/engine.md` explains why the code is our own.
 //!
 //! # The path of a batch
 //!
@@ -59,9 +58,9 @@ pub mod migrate;
 mod overlap;
 mod pace;
 mod parallel;
-mod peek;
 mod picker;
 mod ranges;
+mod read_only;
 mod readers;
 mod reclaim;
 mod record;
@@ -81,11 +80,10 @@ mod write;
 
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, OnceLock};
 use std::thread::JoinHandle;
 
-use base::ClusterLevel;
 use bytes::Bytes;
 use crypto::Usage;
 use parking_lot::{Condvar, Mutex};
@@ -118,9 +116,8 @@ use shrinkage::Shrinkage;
 use snapshot::{ReadState, View};
 use sst::Files;
 
-pub(crate) use format::FORMAT_FILE;
 pub use format::is_encrypted;
-pub(crate) use peek::peek;
+pub use read_only::{open_read_only, peek};
 
 /// The row cache gets one in this many bytes of the cache. The block cache gets the rest.
 const ROWS_PART: u64 = 8;
@@ -131,7 +128,7 @@ const STRIPES_MAX: usize = 32;
 /// Readers get copies of shorter keys and values. Longer ones share their buffer.
 const SHARE_FROM: usize = 1024;
 
-/// The default on-disk engine. Dropping it stops its threads. The directory is unlocked once its snapshots are dropped too.
+/// The on-disk engine. Dropping it stops its threads. The directory is unlocked once its snapshots are dropped too.
 pub struct LsmEngine {
     core: Arc<Core>,
     threads: Vec<JoinHandle<()>>,
@@ -146,8 +143,7 @@ struct Core {
     /// The writer lock. Taken before the locks of `log` and `background`.
     front: Mutex<Front>,
     log: Log,
-    /// Set once the directory has format 6, which permits compressed batches.
-    wal_compressor: OnceLock<frame::Compressor>,
+    wal_compressor: frame::Compressor,
     /// Taken before the locks of `readers`, `reads` and `background`, and never together with `front`.
     levels: Mutex<Levels>,
     /// Wakes manual compactions that wait under `levels`.
@@ -215,17 +211,12 @@ impl Core {
             1
         };
         fs::create_dir_all(dir).map_err(|e| Error::from_io("create directory", dir, e))?;
+        migrate::rocksdb::check_converted(dir)?;
         let lock = format::lock(dir)?;
-        let format = format::prepare(disk, dir)?;
+        let mut format = format::prepare(disk, dir)?;
         metrics::export_lookups();
         let row_cache_bytes = config.cache_size.0 / ROWS_PART;
         let files = Files::new(disk, dir, config.cache_size.0 - row_cache_bytes);
-        if format.has_bound_blocks() {
-            files.bind_blocks();
-        }
-        if format.has_summaries() {
-            files.summarize();
-        }
         let (version, base, manifest_usage) = manifest::load(dir, &files, layout::PINNED_CACHES * config.cache_size.0)?;
         let memory = Arc::new(Memory::new(stripes));
         let mut bytes = 0;
@@ -235,6 +226,9 @@ impl Core {
             bytes += memtable::accounted_bytes(&ops);
             memory.insert(seqno, &ops, &Body::encode(&ops));
         })?;
+        // The data is readable, and nothing was written so far that the directory's format forbids.
+        format.update(dir, disk.keyring())?;
+        migrate::format_1::remove_old_lists(dir)?;
         let next_seqno = Cf::ALL.into_iter().map(|cf| version[cf].flushed).fold(found.last, u64::max) + 1;
         let reads = Arc::new(Shared {
             rows: Rows::new(row_cache_bytes),
@@ -264,7 +258,7 @@ impl Core {
             files,
             front: Mutex::new(front),
             log: Log::new(found.last),
-            wal_compressor: OnceLock::new(),
+            wal_compressor: frame::Compressor::default(),
             levels: Mutex::new(Levels {
                 schedule: Schedule::new(picker, config.compaction_threads),
                 manifest: ManifestWriter::new(disk, dir, format, base, manifest_usage, config.memtable_size.0),
@@ -286,7 +280,6 @@ impl Core {
             poisoned: AtomicBool::new(false),
         };
         tracing::info!(dir = %dir.display(), last = found.last, flushed = found.flushed, replayed_bytes = bytes, "open engine");
-        core.maybe_compress_wal(format);
         core.gauges.on_write(bytes);
         core.request_compaction(&mut core.levels.lock());
         core.remove_replayed_segments(&found)?;
@@ -305,9 +298,6 @@ impl Drop for LsmEngine {
         }
         if let Err(error) = self.core.front.lock().log.close() {
             tracing::warn!(%error, "close WAL");
-        }
-        if let Err(error) = self.core.levels.lock().manifest.close(&self.core.readers.version()) {
-            tracing::warn!(%error, "rewrite the manifest in format 2");
         }
     }
 }
@@ -450,18 +440,5 @@ impl Engine for LsmEngine {
 
     fn set_boundaries(&self, keys: Vec<Bytes>) {
         self.core.boundaries.set(keys);
-    }
-
-    fn set_cluster_level(&self, level: ClusterLevel) {
-        if level >= ClusterLevel::V0_4 {
-            self.core.files.bind_blocks();
-        }
-        if level >= ClusterLevel::V0_6 {
-            self.core.files.summarize();
-        }
-    }
-
-    fn name(&self) -> &'static str {
-        "fjall"
     }
 }

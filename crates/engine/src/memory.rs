@@ -391,10 +391,6 @@ impl Engine for MemEngine {
     fn disk_bytes(&self) -> u64 {
         0
     }
-
-    fn name(&self) -> &'static str {
-        "memory"
-    }
 }
 
 /// A registered reader at a sequence number, shared by a snapshot and its cursors.

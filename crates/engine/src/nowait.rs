@@ -3,7 +3,7 @@
 //! A network thread runs a read inside [`try_read`]. If the data is in the memtables, the block cache or the page cache, the
 //! read completes there. Otherwise it names what it has missed. The caller fetches that, and repeats the read inside [`lend`]. It
 //! can always repeat the read on a thread that may block instead. The mode belongs to the thread, so the layers between the
-//! request and the engine need not know of it. Only the default engine ever gives up.
+//! request and the engine need not know of it. Only the on-disk engine ever gives up.
 
 use std::cell::{Cell, RefCell};
 use std::fs::File;

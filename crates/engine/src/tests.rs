@@ -19,7 +19,7 @@ const LAYERS: [&[&str]; 10] = [
     &["dead_ranges", "summary"],
     &["traits"],
     &["lsm", "memory"],
-    &["kv", "rocksdb"],
+    &["kv"],
     &["open", "staging"],
 ];
 

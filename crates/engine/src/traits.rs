@@ -105,8 +105,7 @@ pub trait Engine: Send + Sync + fmt::Debug + 'static {
     /// newest version, because [dead ranges](Cursor::pass_dead_ranges) ignore what it drops.
     fn set_filter(&self, cf: Cf, filter: Filter);
 
-    /// Returns whether compaction filters see only pairs that are live. Otherwise a filter must decide on each pair alone,
-    /// because the pairs before it may have been deleted.
+    /// Compaction filters always see only pairs that are live.
     fn filters_only_live_pairs(&self) -> bool {
         true
     }
@@ -168,8 +167,7 @@ pub trait Engine: Send + Sync + fmt::Debug + 'static {
     /// few files. They must ascend. This is only a hint: it may be out of date, and it is not stored.
     fn set_boundaries(&self, _keys: Vec<Bytes>) {}
 
-    /// Permits the file formats of `level`, which the store must have made durable. Call it again after each start. An engine
-    /// that has used a format keeps using it without that call.
+    /// Does nothing: the file formats do not depend on the level.
     fn set_cluster_level(&self, _level: ClusterLevel) {}
 
     /// Reports the ranges whose size may have changed. An engine without it must be polled.
@@ -177,8 +175,10 @@ pub trait Engine: Send + Sync + fmt::Debug + 'static {
         None
     }
 
-    /// Returns the name in status reports: `memory`, `rocksdb`, or `fjall` for the `lsm` engine, whose released name that is.
-    fn name(&self) -> &'static str;
+    /// Returns the name in status reports.
+    fn name(&self) -> &'static str {
+        "lsm"
+    }
 }
 
 /// A consistent view, except that a [filter](Engine::set_filter) that was set before it may drop pairs. It is cheap to share, and

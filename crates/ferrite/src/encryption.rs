@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
-use anyhow::{Context, ensure};
+use anyhow::Context;
 use axum::extract::State;
 use axum::http::StatusCode;
 use axum::routing::get;
@@ -100,11 +100,6 @@ impl Encryption {
             outcome => outcome,
         };
         if role.has_store() {
-            ensure!(
-                !masters.config().is_on() || engine::stored_kind(&store.join("engine")) != Some(engine::Kind::RocksDb),
-                "{} uses RocksDB, which cannot be encrypted; see docs/operate/leave-rocksdb.md",
-                store.display()
-            );
             check(&store, engine::is_encrypted(&store.join("engine")))?;
         }
         if role.has_pd() {

@@ -1,6 +1,7 @@
 //! `offline`: works on the data directory of a stopped store. It shows, checks and compares regions. It also recovers regions
 //! that have permanently lost a majority of their voters ([`raftstore::unsafe_recovery`]), and recovers PD ([`pd::recovery`]).
 
+mod convert;
 mod found;
 mod keys;
 mod member;
@@ -93,6 +94,7 @@ enum Action {
     CreateRegion(recover::CreateArgs),
     UnsafeRecoverPd(member::MemberArgs),
     FoundPd(found::FoundArgs),
+    ConvertRocksdb(convert::ConvertArgs),
 }
 
 /// The settings of a server's configuration file that offline commands use.
@@ -111,20 +113,31 @@ pub type LoadSettings = fn(Option<&Path>) -> anyhow::Result<Settings>;
 pub fn run(out: &mut Output<impl Write>, args: &OfflineArgs, load: LoadSettings) -> anyhow::Result<bool> {
     let config = load(args.config.as_deref())?;
     let keys = Keys::new(&args.master_key_file, &config.encryption);
-    let open = |dir: &Path| Disk::open(dir, &config, &keys);
+    let (config, keys) = (&config, &keys);
+    let open = |access| move |dir: &Path| Disk::open(dir, config, keys, access);
+    let read = open(Access::Read);
+    let confirmed = |yes| open(if yes { Access::Write } else { Access::Read });
     match &args.action {
-        Action::Regions { data_dir } => show::regions(&open(data_dir)?, out),
-        Action::Region { data_dir, id } => show::region(&open(data_dir)?, out, RegionId(*id)),
-        Action::Check { data_dir } => show::check(&open(data_dir)?, out),
-        Action::Digest { data_dir, region } => show::digests(&open(data_dir)?, out, region.map(RegionId)),
-        Action::Compare { data_dir, other, region } => show::compare(&open(data_dir)?, &open(other)?, out, region.map(RegionId)),
-        Action::Report { data_dir } => report::print(&open(data_dir)?),
-        Action::UnsafeRecover(args) => recover::recover(out, args, open),
-        Action::RemoveRegion(args) => recover::destroy(args, open),
-        Action::CreateRegion(args) => recover::create(out.form, args, open),
-        Action::UnsafeRecoverPd(args) => member::recover(out, args, &keys),
-        Action::FoundPd(args) => found::found(args, open, config.replicas, &keys),
+        Action::Regions { data_dir } => show::regions(&read(data_dir)?, out),
+        Action::Region { data_dir, id } => show::region(&read(data_dir)?, out, RegionId(*id)),
+        Action::Check { data_dir } => show::check(&read(data_dir)?, out),
+        Action::Digest { data_dir, region } => show::digests(&read(data_dir)?, out, region.map(RegionId)),
+        Action::Compare { data_dir, other, region } => show::compare(&read(data_dir)?, &read(other)?, out, region.map(RegionId)),
+        Action::Report { data_dir } => report::print(&read(data_dir)?),
+        Action::UnsafeRecover(args) => recover::recover(out, args, confirmed(args.flags.yes)),
+        Action::RemoveRegion(args) => recover::destroy(args, confirmed(args.yes)),
+        Action::CreateRegion(args) => recover::create(out.form, args, confirmed(args.yes)),
+        Action::UnsafeRecoverPd(args) => member::recover(out, args, keys),
+        Action::FoundPd(args) => found::found(args, read, config.replicas, keys),
+        Action::ConvertRocksdb(args) => convert::convert(args, &config.engine),
     }
+}
+
+/// Opening an engine for writing raises an old format, after which the release that wrote it rejects it.
+#[derive(Clone, Copy)]
+enum Access {
+    Read,
+    Write,
 }
 
 /// A store's data on disk. The directory is locked, so the store cannot start meanwhile.
@@ -140,18 +153,15 @@ pub(super) struct Disk {
 }
 
 impl Disk {
-    fn open(dir: &Path, config: &Settings, keys: &Keys) -> anyhow::Result<Disk> {
-        let data = dir.join("store");
-        if !kv_server::disk::migrate::engine_dir(&data).is_dir() {
-            bail!(
-                "{} is not a store's data directory: pass the --data-dir of `ferrite server`",
-                dir.display()
-            );
-        }
+    fn open(dir: &Path, config: &Settings, keys: &Keys, access: Access) -> anyhow::Result<Disk> {
+        let data = store_dir(dir)?;
         let held = hold(dir)?;
         let files = engine::disk::Disk::with_keyring(&data, keys.of_store(&data)?);
         kv_server::disk::migrate::upgrade(&data, &config.engine)?;
-        let engine = engine::open_on(&files, &data.join("engine"), &config.engine)?;
+        let engine = match access {
+            Access::Read => engine::open_read_only(&files, &data.join("engine"))?,
+            Access::Write => engine::open_on(&files, &data.join("engine"), &config.engine)?,
+        };
         kv_server::disk::migrate::run(&*engine, &data)?;
         let log = EngineLog::open(&data.join("raft-log"), &config.raft_log, Box::new(end_process))?;
         let snapshots = FileSnapshots::open_on(&files, &data.join("snapshots"), ByteSize(0)).context("open raft snapshots")?;
@@ -180,6 +190,18 @@ impl Disk {
     fn log(&self) -> Arc<dyn RaftLog> {
         self.log.clone()
     }
+}
+
+/// Returns the directory of the store in the data directory `dir`.
+fn store_dir(dir: &Path) -> anyhow::Result<PathBuf> {
+    let store = dir.join("store");
+    if !kv_server::disk::migrate::engine_dir(&store).is_dir() {
+        bail!(
+            "{} is not a store's data directory: pass the --data-dir of `ferrite server`",
+            dir.display()
+        );
+    }
+    Ok(store)
 }
 
 /// Locks the data directory of a stopped process.

@@ -32,7 +32,7 @@ const ROUNDS_MAX: usize = 16;
 #[derive(Debug, clap::Args)]
 pub struct RecoverArgs {
     #[command(flatten)]
-    flags: LossArgs,
+    pub(super) flags: LossArgs,
     /// Output of `ferrite ctl offline report` for the surviving stores on other machines.
     #[arg(long, value_name = "FILE", value_delimiter = ',')]
     reports: Vec<PathBuf>,
@@ -107,7 +107,7 @@ pub struct DestroyArgs {
     id: u64,
     /// Confirm the change.
     #[arg(long)]
-    yes: bool,
+    pub(super) yes: bool,
 }
 
 /// Create an empty region for a range that has no replica left.
@@ -124,7 +124,7 @@ pub struct CreateArgs {
     end: String,
     /// Confirm the change.
     #[arg(long)]
-    yes: bool,
+    pub(super) yes: bool,
 }
 
 /// The surviving stores, on this machine and on others.

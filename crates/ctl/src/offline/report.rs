@@ -29,7 +29,6 @@ pub struct Report {
     format: u32,
     pub cluster: u64,
     pub store: u64,
-    /// Release 0.3.0, which would ignore the quarantine, rejects a report that has this field.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rollback: Option<Rollback>,
     /// Tombstones and peers without data are left out.
@@ -54,20 +53,15 @@ struct RegionReport {
     applied: (u64, u64),
     truncated: (u64, u64),
     last: (u64, u64),
-    /// Release 0.3.0 rejects a report that has this field.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     later_terms: Vec<(u64, u64)>,
     term: u64,
     vote: u64,
     commit: u64,
-    /// The term, index, previous term and run of each. Release 0.4.0, which would overlook a fork, rejects these four fields.
-    #[serde(default)]
+    /// The term, index, previous term and run of each.
     term_starts: Vec<[u64; 4]>,
-    #[serde(default)]
     contradicted_in: u64,
-    #[serde(default)]
     is_stopped: bool,
-    #[serde(default)]
     idle_entries: u64,
 }
 

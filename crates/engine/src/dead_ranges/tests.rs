@@ -1,4 +1,4 @@
-//! Checks that the default engine skips runs of tombstones, and that no snapshot can tell. `ferrite-txn` tests runs of versions.
+//! Checks that the on-disk engine skips runs of tombstones, and that no snapshot can tell. `ferrite-txn` tests runs of versions.
 
 use std::collections::BTreeSet;
 use std::path::Path;

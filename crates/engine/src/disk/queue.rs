@@ -20,7 +20,7 @@ use std::time::Duration;
 
 use base::MonoTime;
 use base::metrics::float_counter;
-use parking_lot::{FairMutex, Mutex};
+use parking_lot::{FairMutex, FairMutexGuard, Mutex};
 use prometheus::Counter;
 
 use super::depth::{Depth, Sample};
@@ -91,7 +91,7 @@ impl Queue {
     /// Waits until the device has room for another step, and starts it.
     pub fn submit(&self, transfer: &Arc<impl Transfer + 'static>, range: Range<u64>) {
         let arrived = MonoTime::now();
-        let ordinary = (!IS_URGENT.get()).then(|| self.ordinary.try_lock_for(TURN_TIMEOUT));
+        let ordinary = self.wait_for_ordinary_steps();
         if let Some(mut state) = self.turn.try_lock_for(TURN_TIMEOUT) {
             state.wait_for_room();
             let step = Step {
@@ -106,6 +106,15 @@ impl Queue {
         WAIT_SECONDS.inc_by(MonoTime::now().since(arrived).as_secs_f64());
         // Outside the turn, because its CPU time would limit a fast device.
         transfer.start(&range);
+    }
+
+    /// An urgent step passes them.
+    fn wait_for_ordinary_steps(&self) -> Option<FairMutexGuard<'_, ()>> {
+        if IS_URGENT.get() {
+            None
+        } else {
+            self.ordinary.try_lock_for(TURN_TIMEOUT)
+        }
     }
 }
 
@@ -157,10 +166,9 @@ mod tests {
 
     #[test]
     fn an_urgent_step_passes_the_ordinary_ones() {
-        let (queue, calls, start) = (Queue::default(), Arc::<Calls>::default(), MonoTime::now());
-        let _waiting = queue.ordinary.lock();
-        urgently(|| queue.submit(&calls, 0..1));
-        assert!(MonoTime::now().since(start) < TURN_TIMEOUT && !IS_URGENT.get());
+        let queue = Queue::default();
+        assert!(urgently(|| queue.wait_for_ordinary_steps().is_none()));
+        assert!(queue.wait_for_ordinary_steps().is_some());
     }
 
     #[test]

@@ -248,8 +248,7 @@ impl Carry {
             },
             required_key: may_copy.then(|| core.files.disk.keyring().current().id()),
             requires_zstd: may_copy && output.layout.codec == Codec::Zstd,
-            // An SST in the older format cannot have references.
-            applies_threshold: may_copy || !core.files.binds_blocks(),
+            applies_threshold: may_copy,
         })
     }
 

@@ -20,11 +20,6 @@ impl Core {
         let _timer = metrics::FLUSH_SECONDS.start_timer();
         // A flush may use reserved space, because the ingestion that holds the reservation may be waiting for it.
         self.check_room(sealed.bytes)?;
-        // The releases before format 6 need an unbroken WAL from their last flush mark on.
-        let syncs_wal = !self.levels.lock().manifest.format().has_summaries();
-        if syncs_wal {
-            self.log.sync(sealed.last, &self.front)?;
-        }
         // The last writers may still be inserting their batches.
         self.readers.visible.wait_for(sealed.last);
         let memory = self.readers.memory();
@@ -47,12 +42,7 @@ impl Core {
         for (cf, ssts) in &ssts {
             self.change_watch.on_resized(ssts.iter().map(|sst| (*cf, &sst.span)));
         }
-        if syncs_wal {
-            self.log.sync_marks(&self.front)?;
-            log::remove_until(&self.dir.join("log"), sealed.segment)?;
-        } else {
-            log::discard_until(&self.files.disk, &self.dir.join("log"), sealed.segment)?;
-        }
+        log::discard_until(&self.files.disk, &self.dir.join("log"), sealed.segment)?;
         let _closed_after_the_lock = self.front.lock().log.on_removed(sealed.segment);
         Ok(())
     }

@@ -44,13 +44,13 @@ impl Core {
     /// Starts new SSTs.
     pub(super) fn output(&self, cf: Cf, destination: Destination) -> Output<'_> {
         let (version, is_auto) = (self.readers.version(), self.has_auto_compression(cf));
-        let has_blobs = cf.has_blobs() && self.files.binds_blocks() && self.config.blob_threshold.0 > 0;
+        let has_blobs = cf.has_blobs() && self.config.blob_threshold.0 > 0;
         let layout = Layout {
             table_bytes: self.picker.table_bytes(&version[cf]),
             partitioned: version[cf].bytes() > PINNED_CACHES * self.config.cache_size.0,
             codec: match (self.config.bottom_compression, self.config.compression) {
                 _ if is_auto && destination != Destination::Upper => Codec::Adaptive,
-                // A manual compaction, which removes zstd again, does not include the small local family.
+                // A start reads the whole local family.
                 (BottomCompression::Zstd, _) if destination == Destination::Bottom && cf != Cf::Local => Codec::Zstd,
                 (_, Compression::Lz4) => Codec::Lz4,
                 (_, Compression::None) => Codec::None,
@@ -81,8 +81,7 @@ impl Core {
 
     /// Locks do not stay, and a start reads the whole local family.
     fn has_auto_compression(&self, cf: Cf) -> bool {
-        self.files.summarizes()
-            && self.config.bottom_compression == BottomCompression::Auto
+        self.config.bottom_compression == BottomCompression::Auto
             && self.config.compression != Compression::None
             && !matches!(cf, Cf::Lock | Cf::Local)
     }

@@ -12,7 +12,7 @@ use super::run::Extent;
 use super::schedule::{Piece, Schedule};
 use super::sst::Sst;
 use super::version::{Family, Version};
-use super::{Core, blobs, ignore_transient};
+use super::{Core, blobs};
 use crate::injected_bugs::{self, Bug};
 use crate::span::Span;
 use crate::{Cf, Pass, Result, metrics};
@@ -188,7 +188,7 @@ impl Core {
         self.alive()?;
         let _timer = metrics::MANIFEST_SECONDS.start_timer();
         version.assert_follows(&self.readers.version());
-        let prepared = levels.manifest.prepare(&version, new).map_err(|e| self.fail(e))?;
+        let prepared = levels.manifest.prepare(&version).map_err(|e| self.fail(e))?;
         let new_blobs = self.files.keep(new);
         if let Err(error) = levels.manifest.install(prepared) {
             if !error.is_transient() {
@@ -197,8 +197,6 @@ impl Core {
             }
             return Err(self.fail(error));
         }
-        self.maybe_compress_wal(levels.manifest.format());
-        let lowered = levels.manifest.lower_format(&version);
         if injected_bugs::on(Bug::BlobFreedUnderSnapshot) {
             blobs::delete_dropped_early(&self.readers.version(), &version);
         }
@@ -218,7 +216,6 @@ impl Core {
                 .with_label_values(&[source])
                 .inc_by(blob.file_bytes());
         }
-        // After a transient error, the next commit tries again.
-        ignore_transient(lowered).map_err(|e| self.fail(e))
+        Ok(())
     }
 }

@@ -312,21 +312,12 @@ impl Log {
 
     /// Returns once record `target` and all before are durable. `writer` is locked briefly, never while the disk syncs.
     pub fn sync<W: AsMut<Writer>>(&self, target: u64, writer: &Mutex<W>) -> Result<()> {
-        self.sync_unless(|state| state.synced >= target, writer)
-    }
-
-    /// Returns once all earlier records are durable, including marks.
-    pub fn sync_marks<W: AsMut<Writer>>(&self, writer: &Mutex<W>) -> Result<()> {
-        self.sync_unless(|_| false, writer)
-    }
-
-    fn sync_unless<W: AsMut<Writer>>(&self, enough: impl Fn(&SyncState) -> bool, writer: &Mutex<W>) -> Result<()> {
         let mut state = self.state.lock();
         loop {
             if state.failed {
                 return Err(Error::Poisoned);
             }
-            if enough(&state) {
+            if state.synced >= target {
                 return Ok(());
             }
             if !state.syncing {

@@ -61,7 +61,6 @@ pub struct FamilyRecord {
     /// Newest first.
     #[prost(message, repeated, tag = "2")]
     pub runs: Vec<RunRecord>,
-    /// From cluster level 6 on.
     #[prost(message, repeated, tag = "3")]
     pub loads: Vec<LoadRecord>,
 }

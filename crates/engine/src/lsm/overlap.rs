@@ -85,7 +85,6 @@ mod tests {
             LsmEngine::open_inline(dir.path(), &config).unwrap(),
             BTreeMap::<Bytes, Bytes>::new(),
         );
-        engine.set_cluster_level(base::ClusterLevel::NEWEST);
         engine.overlap_compactions();
         let step = |round: u32| {
             engine.core.files.disk.set_short_of_space(round >= 40);

@@ -4,7 +4,7 @@
 //! which `prev` names the previous batch. Only an unbroken chain is applied. Header checksums are seeded with the directory's
 //! random key, so a user's value cannot be mistaken for a header.
 //!
-//! From format 6 on, a large batch may be compressed into a [frame]. In an encrypted record, the body is the byte [`SEALED`], and
+//! A large batch may be compressed into a [frame]. In an encrypted record, the body is the byte [`SEALED`], and
 //! then the sealed batch or frame. The checksums cover the stored bytes, so recovery finds the end of the chain without a key.
 
 use std::ops::Range;
@@ -351,8 +351,7 @@ mod tests {
             },
         ];
         encode(KEY, Header::new(9, 7, 5, 3), &ops, &mut bytes);
-        let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
-        assert_eq!(hex, GOLDEN);
+        assert_eq!(hex::encode(bytes), GOLDEN);
     }
 
     #[test]

@@ -99,11 +99,8 @@ impl Core {
     }
 
     fn maybe_convert(&self, sst: &Sst) {
-        let is_sst = sst.is_readable && sst.blob_pair_bytes == 0;
-        let lacks_summary = self.files.summarizes() && is_sst && !sst.has_summary();
-        let is_old = lacks_summary || (self.files.binds_blocks() && !sst.identity().binds_blocks);
         let mark_for_zstd = |cf| self.maybe_mark_for_zstd(&self.readers.version(), cf, sst);
-        if (is_old && self.mark_outdated(sst)) || Cf::ALL.into_iter().any(mark_for_zstd) {
+        if (super::migrate::is_old(sst) && self.mark_outdated(sst)) || Cf::ALL.into_iter().any(mark_for_zstd) {
             self.request_compaction(&mut self.levels.lock());
         }
     }

@@ -1,9 +1,7 @@
 //! The SSTs and blob files of an engine: opening and deleting them.
 //!
-//! The file format is an extension of that of the `lsm-tree` crate. Its `table` module is hidden from its
-//! documentation and not covered by semantic versioning, so the workspace pins its exact version, and only this module and
-//! its children call it. The reader and the writer are our own, because the crate's allocate for each entry, cannot tell
-//! whether a read would wait for the disk, and lack zstd.
+//! The file format is an extension of that of the `lsm-tree` crate, against which the tests check it. The reader and the writer
+//! are our own, because the crate's allocate for each entry, cannot tell whether a read would wait for the disk, and lack zstd.
 
 mod blob;
 mod block;
@@ -31,12 +29,12 @@ use std::fs::{self, File};
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use crypto::Usage;
-use lsm_tree::table::filter::standard_bloom;
 use parking_lot::Mutex;
 use rustix::io::Errno;
+use xxhash_rust::xxh3::xxh3_64;
 
 use super::dir::sync_dir;
 use crate::disk::{CachedFile, Disk};
@@ -57,6 +55,9 @@ pub use reader::Sst;
 use seal::Seal;
 pub use verify::BlockPosition;
 
+/// The start of the header of each block.
+pub const BLOCK_MAGIC: [u8; 4] = *b"LSM\x03";
+
 /// This metadata property is 1 if the Bloom filter includes [prefixes](crate::prefix).
 const PREFIX_PROPERTY: &str = "filter_prefixes";
 /// The lowest [suffix](crate::prefix::suffix) of the keys that have a prefix.
@@ -67,9 +68,9 @@ const UNIQUE_ID_PROPERTY: &str = "unique_id";
 const BLOB_FILES_PROPERTY: &str = "blob#files";
 /// The uncompressed size of a blob file's keys and values.
 const BLOB_BYTES_PROPERTY: &str = "blob#bytes";
-/// The uncompressed size of the data blocks, in an SST of engine format 6.
+/// The uncompressed size of the data blocks.
 const DATA_BYTES_PROPERTY: &str = "data#bytes";
-/// This property is 1 if the Bloom filter is [blocked](bloom), in an SST of engine format 6.
+/// This property is 1 if the Bloom filter is [blocked](bloom).
 const BLOCKED_FILTER_PROPERTY: &str = "filter_blocked";
 /// The values of the property `table_version`: that of `lsm-tree`, ours for checksums that are [bound](identity), and ours for
 /// such an SST that also refers to blob files.
@@ -85,7 +86,7 @@ const FOREIGN: &str = "is not the SST that the manifest lists; it may be from an
 
 /// The hash that [`Sst::get`] expects.
 pub fn key_hash(key: &[u8]) -> u64 {
-    standard_bloom::Builder::get_hash(key)
+    xxh3_64(key)
 }
 
 /// The SSTs and blob files of an engine's directory.
@@ -95,10 +96,6 @@ pub struct Files {
     dir: PathBuf,
     shared: Arc<Shared>,
     next_id: AtomicU64,
-    /// True if new files get checksums that require engine format 5.
-    binds_blocks: AtomicBool,
-    /// True if new SSTs get a summary and may get a dictionary, which require engine format 6.
-    summarizes: AtomicBool,
     /// The files that a manifest has listed, and that were not deleted yet.
     listed: Mutex<Usage>,
 }
@@ -111,28 +108,8 @@ impl Files {
             dir: dir.to_owned(),
             shared: Arc::new(Shared::new(cache_bytes)),
             next_id: AtomicU64::new(0),
-            binds_blocks: AtomicBool::new(false),
-            summarizes: AtomicBool::new(false),
             listed: Mutex::default(),
         }
-    }
-
-    /// Binds the checksums of all later files to their [identity].
-    pub fn bind_blocks(&self) {
-        self.binds_blocks.store(true, Ordering::Relaxed);
-    }
-
-    pub fn binds_blocks(&self) -> bool {
-        self.binds_blocks.load(Ordering::Relaxed)
-    }
-
-    /// Gives all later SSTs a summary.
-    pub fn summarize(&self) {
-        self.summarizes.store(true, Ordering::Relaxed);
-    }
-
-    pub fn summarizes(&self) -> bool {
-        self.summarizes.load(Ordering::Relaxed)
     }
 
     /// Opens an SST that the manifest lists.

@@ -2,7 +2,6 @@
 
 use base::metrics::SerialTimer;
 
-use super::format::Format;
 use super::record::{Body, RECORD_HEADER_BYTES};
 use super::{Core, memtable};
 use crate::{Batch, Result, metrics};
@@ -10,7 +9,7 @@ use crate::{Batch, Result, metrics};
 impl Core {
     pub(super) fn write(&self, batch: &Batch) -> Result<()> {
         self.background.wait_while_stalled(self)?;
-        let body = Body::seal(batch.ops(), self.wal_compressor.get(), self.files.disk.keyring().current());
+        let body = Body::seal(batch.ops(), Some(&self.wal_compressor), self.files.disk.keyring().current());
         let bytes = memtable::accounted_bytes(batch.ops());
 
         let mut front = self.front.lock();
@@ -44,13 +43,6 @@ impl Core {
             self.catch_up()?;
         }
         Ok(())
-    }
-
-    /// Compresses later batches if the directory's durable `format` keeps out the releases that cannot read them.
-    pub(super) fn maybe_compress_wal(&self, format: Format) {
-        if format.has_summaries() {
-            self.wal_compressor.get_or_init(Default::default);
-        }
     }
 
     pub(super) fn sync(&self) -> Result<()> {

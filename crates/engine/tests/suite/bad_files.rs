@@ -19,9 +19,14 @@ fn value(number: u32) -> String {
 
 const KEYS: u32 = 2000;
 
+/// Each file is corrupted in a copy of all, so blob files would multiply the time. They have tests of their own.
+fn config() -> engine::EngineConfig {
+    common::without_blobs(small())
+}
+
 /// A store with tables in each family and a log that is not flushed; every batch synced.
 fn store(dir: &Path) {
-    let engine = common::open(dir, &small()).unwrap();
+    let engine = common::open(dir, &config()).unwrap();
     for number in 0..KEYS {
         let mut batch = Batch::new();
         for cf in Cf::ALL {
@@ -57,7 +62,7 @@ fn copy(from: &Path, to: &Path) {
 
 /// Opens the engine, reads everything and returns the number of batches. Panics unless they are a correct prefix.
 fn read_all(dir: &Path) -> engine::Result<u32> {
-    let engine = common::open(dir, &small())?;
+    let engine = common::open(dir, &config())?;
     let snapshot = engine.snapshot();
     let mut counts = BTreeMap::new();
     for cf in Cf::ALL {
@@ -178,12 +183,12 @@ fn truncated_wal(whole: TempDir) {
         let about = (u64::from(KEYS) * cut / len) as u32;
         assert!(count.abs_diff(about) <= 20, "cut to {cut} of {len}: {count} batches");
         // The truncated batches stay lost, and new writes succeed.
-        let engine = common::open(dir.path(), &small()).unwrap();
+        let engine = common::open(dir.path(), &config()).unwrap();
         let mut batch = Batch::new();
         batch.put(Cf::Lock, "new", "batch");
         engine.write(batch).unwrap();
         drop(engine);
-        let engine = common::open(dir.path(), &small()).unwrap();
+        let engine = common::open(dir.path(), &config()).unwrap();
         assert!(engine.get(Cf::Lock, b"new").unwrap().is_some());
     }
 }
@@ -214,7 +219,7 @@ fn other_formats_are_rejected() {
     store(dir.path());
     for text in ["ferrite engine 2 key 00000001\n", "", "something else"] {
         fs::write(dir.path().join("FORMAT"), text).unwrap();
-        let error = common::open(dir.path(), &small()).unwrap_err();
+        let error = common::open(dir.path(), &config()).unwrap_err();
         assert!(matches!(error, Error::Format { .. }), "{text:?}: {error:?}");
     }
 }
@@ -222,7 +227,7 @@ fn other_formats_are_rejected() {
 #[test]
 fn an_interrupted_creation_is_begun_again() {
     let whole = tempfile::tempdir().unwrap();
-    common::open(whole.path(), &small()).unwrap();
+    common::open(whole.path(), &config()).unwrap();
     for keep in ["", "default", "log"] {
         let dir = tempfile::tempdir().unwrap();
         for file in files(whole.path()) {

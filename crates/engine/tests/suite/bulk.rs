@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use base::{ByteSize, ClusterLevel};
+use base::ByteSize;
 use engine::bulk::{BulkLoader, BulkWriter, LoadId};
 use engine::{Batch, Cf, Engine, EngineConfig, LsmEngine};
 use rand::rngs::SmallRng;
@@ -22,9 +22,7 @@ fn open(dir: &Path) -> LsmEngine {
         compaction_threads: 6,
         ..small()
     };
-    let engine = LsmEngine::open_inline_on(&keys::disk(dir), dir, &config).unwrap();
-    engine.set_cluster_level(ClusterLevel::NEWEST);
-    engine
+    LsmEngine::open_inline_on(&keys::disk(dir), dir, &config).unwrap()
 }
 
 fn key(number: u32) -> Vec<u8> {

@@ -14,8 +14,6 @@ macro_rules! suite {
         mod memory { $(#[test] fn $test() { super::$test(super::Kind::Memory); })* }
         mod lsm { $(#[test] fn $test() { super::$test(super::Kind::Lsm); })* }
         mod parallel_lsm { $(#[test] fn $test() { super::$test(super::Kind::ParallelLsm); })* }
-        #[cfg(feature = "rocksdb")]
-        mod rocksdb { $(#[test] fn $test() { super::$test(super::Kind::RocksDb); })* }
     };
 }
 

@@ -20,6 +20,7 @@ const KEYS: u32 = 3_000;
 /// An inline engine and the pairs that were written to it.
 struct Fixture {
     engine: LsmEngine,
+    config: EngineConfig,
     model: BTreeMap<Bytes, Bytes>,
     rng: SmallRng,
     dir: TempDir,
@@ -30,14 +31,12 @@ fn config() -> EngineConfig {
         memtable_size: ByteSize::kib(128),
         // Small enough that most SSTs get partitioned indexes.
         cache_size: ByteSize::kib(32),
-        // Applies only to the test that sets the cluster level.
-        blob_threshold: ByteSize(100),
         ..EngineConfig::default()
     }
 }
 
-fn open(dir: &Path) -> LsmEngine {
-    LsmEngine::open_inline_on(&keys::disk(dir), dir, &config()).unwrap()
+fn open(dir: &Path, config: &EngineConfig) -> LsmEngine {
+    LsmEngine::open_inline_on(&keys::disk(dir), dir, config).unwrap()
 }
 
 fn key(number: u32) -> Bytes {
@@ -75,7 +74,8 @@ impl Fixture {
             keys::encrypt(dir.path());
         }
         let mut fixture = Fixture {
-            engine: open(dir.path()),
+            engine: open(dir.path(), &config()),
+            config: config(),
             model: BTreeMap::new(),
             rng: SmallRng::seed_from_u64(seed),
             dir,
@@ -87,7 +87,7 @@ impl Fixture {
 
     fn reopen(self) -> Fixture {
         drop(self.engine);
-        let engine = open(self.dir.path());
+        let engine = open(self.dir.path(), &self.config);
         Fixture { engine, ..self }
     }
 
@@ -308,7 +308,8 @@ fn random_bit_flips_never_cause_a_wrong_read_or_stop_the_engine() {
     for mut fixture in (0..seeds).flat_map(Fixture::both) {
         for step in 0..80 {
             if step == 40 {
-                fixture.engine.set_cluster_level(base::ClusterLevel::NEWEST);
+                fixture.config.blob_threshold = ByteSize(100);
+                fixture = fixture.reopen();
                 let pairs = (KEYS / 2..KEYS).map(|number| (key(number), text(number)));
                 fixture.engine.ingest(CF, &mut pairs.clone()).unwrap();
                 fixture.model.extend(pairs);

@@ -7,7 +7,6 @@ use std::io::{BufRead, BufReader};
 use std::path::Path;
 use std::time::Duration;
 
-use engine::{EngineConfig, Kind};
 use rand::{Rng, SeedableRng, rngs::StdRng};
 
 use crate::common::{keys, small};
@@ -41,13 +40,13 @@ fn rounds(default: u64) -> u64 {
 
 #[test]
 fn kill_leaves_a_prefix() {
-    must_leave_a_prefix(Kind::Lsm, false);
+    must_leave_a_prefix(false);
 }
 
 /// The writer also rotates master keys and data keys, and retires them.
 #[test]
 fn kill_during_key_rotations_leaves_a_prefix() {
-    must_leave_a_prefix(Kind::Lsm, true);
+    must_leave_a_prefix(true);
 }
 
 #[test]
@@ -58,16 +57,9 @@ fn kill_during_parallel_compactions_leaves_a_prefix() {
     parallel_writer::interrupt_and_check(dir.path(), rounds(3), || {}, || {});
 }
 
-#[cfg(feature = "rocksdb")]
-#[test]
-fn kill_leaves_a_prefix_in_rocksdb() {
-    must_leave_a_prefix(Kind::RocksDb, false);
-}
-
-fn must_leave_a_prefix(kind: Kind, is_encrypted: bool) {
+fn must_leave_a_prefix(is_encrypted: bool) {
     let dir = tempfile::tempdir().unwrap();
-    // Later opens detect the engine kind from the directory.
-    drop(engine::open(dir.path(), &EngineConfig { kind, ..small() }).unwrap());
+    drop(engine::open(dir.path(), &small()).unwrap());
     if is_encrypted {
         keys::encrypt(dir.path());
     }

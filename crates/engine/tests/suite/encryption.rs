@@ -9,9 +9,8 @@ use base::WallTime;
 use crypto::{KEYS_FILE, KeyId, Keyring};
 use engine::disk::Disk;
 use engine::{Batch, Cf, Compression, Engine, EngineConfig, Error, LsmEngine};
-use xxhash_rust::xxh3::xxh3_128;
 
-use crate::common::{contents, keys, small};
+use crate::common::{contents, keys, small, without_blobs};
 
 const MARKER: &str = "marker-91c7";
 const PAIRS: usize = 3000;
@@ -20,7 +19,7 @@ fn open_on(disk: &Disk, dir: &Path) -> engine::Result<LsmEngine> {
     let config = EngineConfig {
         compression: Compression::None,
         memtable_size: base::ByteSize::kib(16),
-        ..small()
+        ..without_blobs(small())
     };
     LsmEngine::open_inline_on(disk, dir, &config)
 }
@@ -106,7 +105,7 @@ fn encryption_turns_on_rotates_and_turns_off() {
     assert!(
         fs::read_to_string(dir.join("FORMAT"))
             .unwrap()
-            .starts_with("ferrite engine 2 ")
+            .starts_with("ferrite engine 6 key")
     );
     assert_eq!(contents(&*open(dir).0.snapshot(), Cf::Default).len(), PAIRS);
 }
@@ -121,35 +120,6 @@ fn other_keys_are_an_error_of_their_own_and_change_nothing() {
         assert!(matches!(open_on(&disk, dir.path()), Err(Error::Key { .. })));
     }
     assert!(files(dir.path()) == before);
-}
-
-#[test]
-fn a_block_with_a_repaired_checksum_fails_authentication() {
-    let dir = tempfile::tempdir().unwrap();
-    keys::encrypt(dir.path());
-    let (engine, keyring) = open(dir.path());
-    fill(&engine);
-    compact_and_retire(&engine, &keyring);
-    let path = engine.sst_paths(Cf::Default).remove(0);
-    drop(engine);
-    let mut bytes = fs::read(&path).unwrap();
-    let read_error = |bytes: &[u8]| {
-        fs::write(&path, bytes).unwrap();
-        let mut cursor = open(dir.path()).0.snapshot().cursor(Cf::Default, b"", b"").unwrap();
-        std::iter::repeat_with(|| cursor.next())
-            .take(PAIRS)
-            .find_map(Result::err)
-            .unwrap()
-            .to_string()
-    };
-    bytes[40] ^= 1;
-    assert!(read_error(&bytes).contains("checksum mismatch"));
-    let body_bytes = u32::from_le_bytes(bytes[21..25].try_into().unwrap()) as usize;
-    let checksum = xxh3_128(&bytes[33..][..body_bytes]);
-    bytes[5..21].copy_from_slice(&checksum.to_le_bytes());
-    let checksum = xxh3_128(&bytes[..29]) as u32;
-    bytes[29..33].copy_from_slice(&checksum.to_le_bytes());
-    assert!(read_error(&bytes).contains("authentication failed"));
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! The effect of ingestions on the default engine's WAL and compactions.
+//! The effect of ingestions on the on-disk engine's WAL and compactions.
 
 use std::sync::mpsc;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! The default engine with several levels: results under compaction, and the disk space of deleted data.
+//! The on-disk engine with several levels: results under compaction, and the disk space of deleted data.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use base::{ByteSize, MonoTime};
 use bytes::Bytes;
-use engine::{Batch, Cf, Engine, EngineConfig, LsmEngine, Snapshot, nowait};
+use engine::{Batch, BottomCompression, Cf, Engine, EngineConfig, LsmEngine, Snapshot, nowait};
 use rand::rngs::SmallRng;
 use rand::{Rng, RngCore, SeedableRng};
 
@@ -23,9 +23,14 @@ fn config(memtable_kib: u64) -> EngineConfig {
         memtable_size: ByteSize::kib(memtable_kib),
         // Small enough that later SSTs get partitioned indexes.
         cache_size: ByteSize::kib(128),
-        // Applies only to the tests that set the cluster level.
-        blob_threshold: ByteSize(100),
         ..EngineConfig::default()
+    }
+}
+
+fn with_blobs(memtable_kib: u64) -> EngineConfig {
+    EngineConfig {
+        blob_threshold: ByteSize(100),
+        ..config(memtable_kib)
     }
 }
 
@@ -318,7 +323,7 @@ fn deleting_the_range_between_two_boundaries_rewrites_nothing() {
 }
 
 #[test]
-fn zstd_saves_space_and_raises_the_format_only_while_it_is_in_use() {
+fn a_manual_compaction_applies_the_bottom_compression() {
     let (dir, rng) = (tempfile::tempdir().unwrap(), &mut SmallRng::seed_from_u64(1));
     let mut text = || -> Bytes { (0..200).map(|_| rng.random_range(b'a'..=b'p')).collect() };
     let model: Model = (0..3_000).map(|number| (key(number), text())).collect();
@@ -330,12 +335,15 @@ fn zstd_saves_space_and_raises_the_format_only_while_it_is_in_use() {
         let engine = LsmEngine::open_inline(dir.path(), &config).unwrap();
         assert_same(&*engine.snapshot(), &model, rng, "before the compaction");
         engine.compact_range(CF, b"", b"").unwrap();
-        let format = std::fs::read_to_string(dir.path().join("FORMAT")).unwrap();
-        (format[..16].to_owned(), directory_bytes(dir.path()))
+        directory_bytes(dir.path())
     };
-    let (zstd, lz4) = (rewrite(common::with_zstd(config(256))), rewrite(config(256)));
-    assert_eq!((&*zstd.0, &*lz4.0), ("ferrite engine 3", "ferrite engine 2"));
-    assert!(zstd.1 < lz4.1 * 2 / 3, "{zstd:?}, {lz4:?}");
+    let [zstd, lz4] = [BottomCompression::Zstd, BottomCompression::Inherit].map(|bottom_compression| {
+        rewrite(EngineConfig {
+            bottom_compression,
+            ..config(256)
+        })
+    });
+    assert!(zstd < lz4 * 2 / 3, "{zstd}, {lz4}");
 }
 
 /// Each writer has its own keys, which are interleaved with those of the others. All of them also overwrite one shared key.
@@ -343,7 +351,7 @@ fn zstd_saves_space_and_raises_the_format_only_while_it_is_in_use() {
 fn concurrent_writers_and_compactions_lose_nothing() {
     const WRITERS: u32 = 8;
     let dir = tempfile::tempdir().unwrap();
-    let engine = common::open_parallel(dir.path(), &config(64));
+    let engine = common::open_parallel(dir.path(), &with_blobs(64));
     let write = |writer: u32| {
         let (mut model, rng) = (Model::new(), &mut SmallRng::seed_from_u64(writer.into()));
         for step in 1..=300 {
@@ -378,7 +386,7 @@ fn concurrent_writers_and_compactions_lose_nothing() {
     let (shared, rng) = (engine.get(Cf::Lock, b"shared").unwrap(), &mut SmallRng::seed_from_u64(1));
     assert_same(&*engine.snapshot(), &model, rng, "after the writes");
     drop(engine);
-    let engine = common::open_parallel(dir.path(), &config(64));
+    let engine = common::open_parallel(dir.path(), &with_blobs(64));
     assert_same(&*engine.snapshot(), &model, rng, "after a restart");
     assert_eq!(engine.get(Cf::Lock, b"shared").unwrap(), shared);
 }
@@ -415,18 +423,20 @@ fn assert_same(snapshot: &dyn Snapshot, model: &Model, rng: &mut SmallRng, what:
 /// With `threads`, range deletions and ingestions race with parallel compactions. Without them, blob files begin halfway.
 fn random_operations(seed: u64, threads: bool) {
     let dir = tempfile::tempdir().unwrap();
-    let open = || {
+    let open = |step| {
         if threads {
-            common::open_parallel(dir.path(), &config(32))
+            common::open_parallel(dir.path(), &with_blobs(32))
         } else {
-            LsmEngine::open_inline(dir.path(), &config(32)).unwrap()
+            LsmEngine::open_inline(dir.path(), &if step < 600 { config(32) } else { with_blobs(32) }).unwrap()
         }
     };
-    let (mut engine, mut model, rng) = (open(), Model::new(), &mut SmallRng::seed_from_u64(seed));
+    let (mut engine, mut model, rng) = (open(0), Model::new(), &mut SmallRng::seed_from_u64(seed));
     let (mut earlier, mut had_dictionary) = (None, false);
     for step in 0..1_200 {
-        if step >= 600 {
-            engine.set_cluster_level(base::ClusterLevel::NEWEST);
+        if step == 600 {
+            earlier = None;
+            drop(engine);
+            engine = open(step);
         }
         let first = rng.random_range(0..KEYS);
         let numbers = first..first + (1 << rng.random_range(0..11));
@@ -446,14 +456,14 @@ fn random_operations(seed: u64, threads: bool) {
                 };
                 let pairs: Vec<_> = numbers.map(|number| (key(number), next())).collect();
                 engine.ingest(CF, &mut pairs.iter().cloned()).unwrap();
-                had_dictionary = had_dictionary || (step >= 600 && common::has_dictionary(&engine, CF));
+                had_dictionary = had_dictionary || common::has_dictionary(&engine, CF);
                 model.extend(pairs);
             }
             13..15 => engine.compact_range(CF, &start, &end).unwrap(),
             15 => {
                 earlier = None;
                 drop(engine);
-                engine = open();
+                engine = open(step);
             }
             kind => {
                 let mut batch = Batch::new();

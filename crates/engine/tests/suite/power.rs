@@ -4,14 +4,14 @@
 use std::io::{Read, Write};
 use std::path::Path;
 
-use base::{ByteSize, ClusterLevel, RegionId, WallTime};
+use base::{ByteSize, RegionId, WallTime};
 use bytes::Bytes;
 use engine::disk::Disk;
 use engine::staging::{DirStaging, Pin, Staging};
 use engine::{Batch, Cf, Engine, LsmEngine};
 use testkit::power::{self, Effort, Progress};
 
-use crate::common::{contents, has_dictionary, keys, small, text, with_zstd};
+use crate::common::{contents, keys, small, with_zstd};
 use crate::writer;
 
 const EFFORT: Effort = Effort::EverySync { recoveries: 2 };
@@ -56,14 +56,12 @@ fn the_first_start_survives_cuts() {
     });
 }
 
-/// The directory passes through three formats: the first, one with zstd, and one with blob files.
 #[test]
-fn flushes_compactions_and_format_changes_survive_cuts() {
+fn flushes_and_compactions_survive_cuts() {
     let dir = tempfile::tempdir().unwrap();
     let (engine, _) = open(dir.path());
     let recording = power::record(dir.path(), |progress| {
-        for level in [ClusterLevel::V0_3, ClusterLevel::NEWEST] {
-            engine.set_cluster_level(level);
+        for _ in 0..2 {
             write(&engine, 20, progress);
             engine.compact_range(Cf::Default, b"", b"").unwrap();
         }
@@ -71,28 +69,6 @@ fn flushes_compactions_and_format_changes_survive_cuts() {
         drop(engine);
     });
     recording.check(EFFORT, must_have_a_prefix);
-}
-
-#[test]
-fn the_conversion_to_dictionaries_survives_cuts() {
-    let (dir, mut pairs) = (
-        tempfile::tempdir().unwrap(),
-        (0..600).map(|number| (text(number), Bytes::new())),
-    );
-    let open = |dir: &Path| LsmEngine::open_inline(dir, &small()).unwrap();
-    let engine = open(dir.path());
-    engine.ingest(Cf::Default, &mut pairs).unwrap();
-    engine.compact_range(Cf::Default, b"", b"").unwrap();
-    let expected = contents(&*engine.snapshot(), Cf::Default);
-    let recording = power::record(dir.path(), |_| {
-        engine.set_cluster_level(ClusterLevel::NEWEST);
-        engine.scrub(u64::MAX).and_then(|_| engine.tick()).unwrap();
-        assert!(has_dictionary(&engine, Cf::Default));
-        drop(engine);
-    });
-    recording.check(EFFORT, |dir, _| {
-        assert_eq!(contents(&*open(dir).snapshot(), Cf::Default), expected)
-    });
 }
 
 #[test]
@@ -125,7 +101,6 @@ fn an_ingestion_that_replaces_a_range_survives_cuts() {
     let pairs = |value: Vec<u8>| (0..4).map(move |n| (vec![b'k', n + value[0]], value.clone()));
     let (old, new) = (vec![1; 9000], vec![2; 9000]);
     let load = |engine: &LsmEngine, value| {
-        engine.set_cluster_level(ClusterLevel::NEWEST);
         engine.delete_range(Cf::Default, b"k", b"l").unwrap();
         let mut pairs = pairs(value).map(|(key, value)| (Bytes::from(key), Bytes::from(value)));
         engine.ingest(Cf::Default, &mut pairs).and_then(|()| engine.sync()).unwrap();

@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::time::Duration;
 
-use base::{ByteSize, ClusterLevel, MonoTime};
+use base::{ByteSize, MonoTime};
 use bytes::Bytes;
 use engine::disk::Disk;
 use engine::{Batch, Cf, Engine, EngineConfig, Error, LsmEngine};
@@ -184,14 +184,17 @@ fn power_cuts_on_a_full_disk_keep_every_synced_write() {
 /// The deletes are too few and too scattered to be worth a compaction otherwise.
 #[test]
 fn a_store_that_is_short_of_space_frees_every_deleted_value() {
-    for level in [ClusterLevel::V0_3, ClusterLevel::NEWEST] {
+    for has_blobs in [false, true] {
         let dir = tempfile::tempdir().unwrap();
         let disk = Disk::new(dir.path());
-        let (engine, mut count) = (open(&disk, dir.path(), false), 0);
-        engine.set_cluster_level(level);
+        let config = EngineConfig {
+            blob_threshold: ByteSize::kib(has_blobs.into()),
+            ..config()
+        };
+        let (engine, mut count) = (LsmEngine::open_inline_on(&disk, dir.path(), &config).unwrap(), 0);
         (0..400).for_each(|_| put(&engine, &mut count).unwrap());
         engine.compact_range(CF, b"", b"").unwrap();
-        assert_eq!(engine.blob_paths(CF).is_empty(), level == ClusterLevel::V0_3);
+        assert_eq!(engine.blob_paths(CF).is_empty(), !has_blobs);
         let mut batch = Batch::new();
         (392..400).for_each(|number| batch.delete(CF, pair(number).0));
         engine.write(batch).unwrap();
@@ -203,7 +206,10 @@ fn a_store_that_is_short_of_space_frees_every_deleted_value() {
             let is_on_disk = |value: &Bytes| files.windows(16).any(|bytes| bytes == &value[..16]);
             (392..400).map(|number| pair(number).1).filter(is_on_disk).count()
         });
-        assert!(matches!(left_on_disk, [4..=8, 0]), "{left_on_disk:?} at level {level}");
+        assert!(
+            matches!(left_on_disk, [4..=8, 0]),
+            "{left_on_disk:?}, blob files: {has_blobs}"
+        );
         assert_eq!(stored(&engine), 392);
     }
 }

@@ -1,8 +1,7 @@
-//! The WAL of format 6: compressed batches, and segments that are deleted without a sync.
+//! The WAL: compressed batches, and segments that are deleted without a sync.
 
 use std::path::Path;
 
-use base::ClusterLevel;
 use engine::{Batch, Cf, Engine, LsmEngine, Snapshot};
 use testkit::power::{self, Effort, Progress};
 
@@ -23,20 +22,14 @@ fn put(engine: &LsmEngine, number: u8) -> bool {
 }
 
 #[test]
-fn batches_are_compressed_from_format_6_on_and_survive_cuts() {
+fn batches_are_compressed_and_survive_cuts() {
     for is_encrypted in [false, true] {
         let dir = tempfile::tempdir().unwrap();
         if is_encrypted {
             keys::encrypt(dir.path());
         }
         let engine = open(dir.path());
-        engine.set_cluster_level(ClusterLevel::V0_5);
-        assert!(!put(&engine, 0));
-        engine.compact_range(Cf::Default, b"", b"").unwrap();
-        engine.set_cluster_level(ClusterLevel::V0_6);
-        assert!(!put(&engine, 1), "the directory still has format 5");
-        engine.compact_range(Cf::Default, b"", b"").unwrap();
-        assert!(put(&engine, 2));
+        assert!((0..3).all(|number| put(&engine, number)));
         drop(engine);
 
         let engine = open(dir.path());
@@ -87,7 +80,6 @@ fn flushes_that_discard_their_segments_survive_cuts() {
     let dir = tempfile::tempdir().unwrap();
     let disk = keys::disk(dir.path());
     let engine = LsmEngine::open_inline_on(&disk, dir.path(), &small()).unwrap();
-    engine.set_cluster_level(ClusterLevel::V0_6);
     fill_memtable(&engine);
     let recording = power::record(dir.path(), |progress| {
         progress.raise(fill_memtable(&engine));
@@ -111,7 +103,7 @@ fn flushes_that_discard_their_segments_survive_cuts() {
 }
 
 #[test]
-fn a_flush_syncs_the_wal_only_before_format_6() {
+fn a_flush_does_not_sync_the_wal() {
     if testkit::passed_alone() {
         return;
     }
@@ -124,10 +116,7 @@ fn a_flush_syncs_the_wal_only_before_format_6() {
     };
     let dir = tempfile::tempdir().unwrap();
     let engine = open(dir.path());
-    for (level, expected) in [(ClusterLevel::V0_5, 2), (ClusterLevel::V0_6, 2), (ClusterLevel::V0_6, 0)] {
-        engine.set_cluster_level(level);
-        let before = syncs();
-        fill_memtable(&engine);
-        assert_eq!(syncs() - before, expected, "level {level}");
-    }
+    let before = syncs();
+    fill_memtable(&engine);
+    assert_eq!((syncs() - before, engine.sst_paths(Cf::Local).len()), (0, 1));
 }

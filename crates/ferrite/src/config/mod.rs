@@ -27,8 +27,7 @@ use proto::ferrite_pd::{LocationLabels, SettingsPatch};
 use raftstore::log::LogConfig;
 use serde::{Deserialize, Serialize};
 
-pub use load::LoadError;
-pub(crate) use load::load_table;
+pub use config_file::LoadError;
 pub use memory::MemoryBudgets;
 pub(crate) use online::pointer;
 
@@ -515,7 +514,6 @@ impl Config {
             ));
         }
         if self.server.role.has_store() {
-            warnings.extend(self.rocksdb_warning());
             warnings.extend(self.memory_warning());
         }
         let is_small = raft.region_max_size.0 < merges::WHOLE_BYTES_MAX || raft.region_max_keys < merges::WHOLE_KEYS_MAX;
@@ -537,21 +535,6 @@ impl Config {
         warnings
     }
 
-    /// An existing directory keeps its engine, whatever `engine.kind` says.
-    fn rocksdb_warning(&self) -> Option<String> {
-        let dir = self.server.data_dir.join("store");
-        let subject = if engine::stored_kind(&dir.join("engine")) == Some(engine::Kind::RocksDb) {
-            format!("{} uses RocksDB", dir.display())
-        } else if self.engine.kind == engine::Kind::RocksDb {
-            "engine.kind = \"rocksdb\"".to_owned()
-        } else {
-            return None;
-        };
-        Some(format!(
-            "{subject}: this engine is deprecated, and lacks encryption, repair and write limits; see docs/operate/leave-rocksdb.md"
-        ))
-    }
-
     /// The access rules of the store's and PD's ports.
     pub fn access_policy(&self, security: &Security) -> Policy {
         Policy {
@@ -570,9 +553,6 @@ impl Config {
 
     fn validate_security(&self, errors: &mut Errors) {
         let security = &self.security;
-        if security.encryption.is_on() && self.engine.kind == engine::Kind::RocksDb {
-            errors.add("engine.kind", "\"rocksdb\"", "\"lsm\", because RocksDB cannot be encrypted");
-        }
         if self.server.require_grants
             && let Some(obstacle) = security.grant_obstacle()
         {

@@ -154,24 +154,3 @@ fn initial_cluster_and_join_are_validated() {
     });
     assert_eq!(good, [""; 0]);
 }
-
-#[test]
-fn rocksdb_is_deprecated_in_the_configuration_and_in_the_directory() {
-    let (dir, mut config) = (tempfile::tempdir().unwrap(), Config::default());
-    config.server.data_dir = dir.path().to_owned();
-    let must_warn = |config: &Config, subject: &str| {
-        let warnings = config.warnings();
-        let expected = format!("{subject}: this engine is deprecated");
-        assert!(matches!(&warnings[..], [only] if only.contains(&expected)), "{warnings:?}");
-    };
-    assert_eq!(config.warnings(), [""; 0]);
-    config.engine.kind = engine::Kind::RocksDb;
-    must_warn(&config, "engine.kind = \"rocksdb\"");
-
-    config.engine.kind = engine::Kind::Lsm;
-    std::fs::create_dir_all(dir.path().join("store/engine")).unwrap();
-    std::fs::write(dir.path().join("store/engine/CURRENT"), "MANIFEST-000005\n").unwrap();
-    must_warn(&config, "store uses RocksDB");
-    config.server.role = Role::Pd;
-    assert_eq!(config.warnings(), [""; 0]);
-}

@@ -23,7 +23,12 @@ fn open(dir: &Path) -> anyhow::Result<Disk> {
         encryption: crypto::EncryptionConfig::default(),
         replicas: 3,
     };
-    Disk::open(dir, &settings, &Keys::new(&[], &settings.encryption))
+    Disk::open(
+        dir,
+        &settings,
+        &Keys::new(&[], &settings.encryption),
+        crate::offline::Access::Write,
+    )
 }
 
 fn peer(store_id: u64) -> Peer {

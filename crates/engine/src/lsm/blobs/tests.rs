@@ -6,7 +6,7 @@ use std::ops::Range;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use base::{ByteSize, ClusterLevel, WallTime};
+use base::{ByteSize, WallTime};
 use bytes::Bytes;
 use crypto::{Keyring, MasterKey, MasterKeys};
 use rand::rngs::SmallRng;
@@ -17,6 +17,7 @@ use tempfile::TempDir;
 use super::in_use;
 use crate::disk::Disk;
 use crate::lsm::background::SPARE_BYTES;
+use crate::lsm::migrate::tests::close_as_format_2;
 use crate::lsm::schedule::Pick;
 use crate::lsm::sst::{BLOBS_MAX, tables_dir};
 use crate::lsm::workers::Progress;
@@ -58,7 +59,7 @@ fn flip_middle_bit(path: &Path) {
 }
 
 impl Fixture {
-    fn at_level(level: ClusterLevel, is_encrypted: bool, memtable_kib: u64) -> Fixture {
+    fn new(is_encrypted: bool, memtable_kib: u64) -> Fixture {
         let dir = tempfile::tempdir().unwrap();
         let masters = MasterKeys::of(MasterKey::from_bytes(&[1; 32]).unwrap()).encrypting(is_encrypted);
         let disk = Disk::with_keyring(dir.path(), Keyring::open(dir.path(), &masters, false, WallTime(0)).unwrap());
@@ -69,7 +70,6 @@ impl Fixture {
             ..EngineConfig::default()
         };
         let engine = LsmEngine::open_inline_on(&disk, dir.path(), &config).unwrap();
-        engine.set_cluster_level(level);
         Fixture {
             engine,
             disk,
@@ -82,7 +82,7 @@ impl Fixture {
     }
 
     fn empty() -> Fixture {
-        Fixture::at_level(ClusterLevel::V0_4, false, 256)
+        Fixture::new(false, 256)
     }
 
     fn loaded() -> Fixture {
@@ -99,9 +99,7 @@ impl Fixture {
 
     fn with_default_threshold(mut self) -> Fixture {
         self.config.blob_threshold = EngineConfig::default().blob_threshold;
-        let fixture = self.reopen();
-        fixture.engine.set_cluster_level(ClusterLevel::V0_4);
-        fixture
+        self.reopen()
     }
 
     /// Writes values that do not compress, and flushes them.
@@ -209,11 +207,12 @@ fn only_large_values_of_some_families_are_separated_and_they_are_compressed() {
 }
 
 #[test]
-fn older_files_convert_once_the_level_permits_it() {
-    let mut fixture = Fixture::at_level(ClusterLevel::V0_3, false, 256);
+fn older_files_convert() {
+    let mut fixture = Fixture::empty();
     fixture.put_shuffled(0..600);
+    close_as_format_2(fixture.engine);
+    fixture.engine = LsmEngine::open_inline_on(&fixture.disk, fixture.dir.path(), &fixture.config).unwrap();
     assert!(fixture.engine.blob_paths(CF).is_empty());
-    fixture.engine.set_cluster_level(ClusterLevel::V0_4);
     fixture.engine.scrub(u64::MAX).unwrap();
     fixture.settle();
     assert!(!fixture.engine.blob_paths(CF).is_empty());
@@ -241,7 +240,7 @@ fn ordinary_compactions_return_values_of_1_kib_to_the_ssts() {
 /// Each blob file spans all keys, so the copies would free nothing until the last SST is rewritten.
 #[test]
 fn values_below_the_threshold_stay_in_their_files_while_the_disk_lacks_space_for_copies() {
-    let mut fixture = Fixture::at_level(ClusterLevel::V0_4, false, 1024);
+    let mut fixture = Fixture::new(false, 1024);
     fixture.put_shuffled(0..6 * KEYS);
     let fixture = fixture.with_default_threshold();
     let compact = || fixture.engine.core.compact_span(CF, Span::new(b"", b"")).unwrap();
@@ -367,7 +366,7 @@ fn an_attempt_reads_only_cached_values_and_a_seek_only_its_own() {
 #[test]
 fn an_attempt_names_scattered_values_together_and_reads_them_from_lent_bytes() {
     for is_encrypted in [false, true] {
-        let mut fixture = Fixture::at_level(ClusterLevel::V0_4, is_encrypted, 256);
+        let mut fixture = Fixture::new(is_encrypted, 256);
         fixture.put_shuffled(0..KEYS);
         fixture.engine.core.compact_span(CF, Span::new(b"", b"")).unwrap();
         assert!(fixture.blobs_per_sst_max() > 8);
@@ -434,7 +433,7 @@ fn a_compaction_gathers_the_values_that_scans_found_scattered() {
 
 #[test]
 fn an_sst_lists_a_bounded_number_of_blob_files() {
-    let mut fixture = Fixture::at_level(ClusterLevel::V0_4, false, 2048);
+    let mut fixture = Fixture::new(false, 2048);
     // Each file is too large to be merged for being small, and an SST takes values of all of them.
     let value = Bytes::from(vec![0; VALUE_BYTES]);
     for file in 0..BLOBS_MAX as u32 + 10 {
@@ -450,7 +449,7 @@ fn an_sst_lists_a_bounded_number_of_blob_files() {
 
 #[test]
 fn a_manual_compaction_retires_the_old_key() {
-    let mut fixture = Fixture::at_level(ClusterLevel::V0_4, true, 256);
+    let mut fixture = Fixture::new(true, 256);
     fixture.put_shuffled(0..600);
     let (keyring, value) = (fixture.disk.keyring(), &fixture.model[&key(0)]);
     let has_value = |path: &PathBuf| fs::read(path).unwrap().windows(16).any(|window| window == &value[..16]);

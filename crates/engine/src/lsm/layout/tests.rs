@@ -3,7 +3,7 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use base::{ByteSize, ClusterLevel};
+use base::ByteSize;
 use bytes::Bytes;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
@@ -11,12 +11,13 @@ use tempfile::TempDir;
 
 use super::*;
 use crate::bulk::BulkLoader;
+use crate::lsm::migrate::tests::close_as_format_2;
 use crate::{Batch, Engine, EngineConfig, LsmEngine};
 
 const CF: Cf = Cf::Default;
 const KEYS: Range<u32> = 0..2000;
 
-fn open(level: ClusterLevel, change: impl FnOnce(&mut EngineConfig)) -> (TempDir, LsmEngine) {
+fn open(change: impl FnOnce(&mut EngineConfig)) -> (TempDir, LsmEngine) {
     let mut config = EngineConfig {
         memtable_size: ByteSize::kib(256),
         ..EngineConfig::default()
@@ -24,7 +25,6 @@ fn open(level: ClusterLevel, change: impl FnOnce(&mut EngineConfig)) -> (TempDir
     change(&mut config);
     let dir = tempfile::tempdir().unwrap();
     let engine = LsmEngine::open_inline(dir.path(), &config).unwrap();
-    engine.set_cluster_level(level);
     (dir, engine)
 }
 
@@ -78,15 +78,15 @@ fn sorted_data_gets_dictionaries_without_a_rewrite() {
         },
     ];
     for load in ways {
-        let [old, new] = [ClusterLevel::V0_5, ClusterLevel::V0_6].map(|level| {
-            let (_dir, engine) = open(level, |_| {});
+        let [lz4, zstd] = [BottomCompression::Inherit, BottomCompression::Auto].map(|bottom| {
+            let (_dir, engine) = open(|config| config.bottom_compression = bottom);
             load(&engine);
             engine.scrub(u64::MAX).and_then(|_| engine.tick()).unwrap();
             let first = &ssts(&engine)[0];
-            assert_eq!((first.id, first.has_dictionary()), (0, level == ClusterLevel::V0_6));
+            assert_eq!((first.id, first.has_dictionary()), (0, bottom == BottomCompression::Auto));
             must_have(&engine, KEYS)
         });
-        assert!(new < old * 3 / 4, "{new} of {old}");
+        assert!(zstd < lz4 * 3 / 4, "{zstd} of {lz4}");
     }
 }
 
@@ -98,9 +98,7 @@ fn explicit_settings_keep_their_codec() {
         (Compression::Lz4, BottomCompression::Zstd, Some(Codec::Zstd)),
         (Compression::None, BottomCompression::Auto, None),
     ] {
-        let (_dir, engine) = open(ClusterLevel::V0_6, |config| {
-            (config.compression, config.bottom_compression) = (compression, bottom)
-        });
+        let (_dir, engine) = open(|config| (config.compression, config.bottom_compression) = (compression, bottom));
         write(&engine, 0..300);
         engine.compact_range(CF, b"", b"").unwrap();
         let mut codecs = [Codec::Lz4, Codec::Zstd, Codec::Adaptive].into_iter();
@@ -110,7 +108,7 @@ fn explicit_settings_keep_their_codec() {
 
 #[test]
 fn lz4_does_not_stay_in_the_bottom_level() {
-    let (_dir, engine) = open(ClusterLevel::V0_6, |_| {});
+    let (_dir, engine) = open(|_| {});
     write(&engine, 0..1);
     // Only the first SST of this flush overlaps older data.
     write(&engine, KEYS);
@@ -123,16 +121,15 @@ fn lz4_does_not_stay_in_the_bottom_level() {
 
 #[test]
 fn the_scrub_converts_once_after_an_upgrade_or_a_new_setting() {
-    for level in [ClusterLevel::V0_5, ClusterLevel::V0_6] {
-        let (dir, engine) = open(level, |config| config.bottom_compression = BottomCompression::Inherit);
+    for close in [close_as_format_2, drop] {
+        let (dir, engine) = open(|config| config.bottom_compression = BottomCompression::Inherit);
         write(&engine, KEYS);
         let config = EngineConfig {
             bottom_compression: BottomCompression::Auto,
             ..engine.core.config.clone()
         };
-        drop(engine);
+        close(engine);
         let engine = LsmEngine::open_inline(dir.path(), &config).unwrap();
-        engine.set_cluster_level(ClusterLevel::V0_6);
         let [first, second] = [(); 2].map(|()| {
             engine.scrub(u64::MAX).and_then(|_| engine.tick()).unwrap();
             engine.sst_paths(CF)
@@ -144,21 +141,21 @@ fn the_scrub_converts_once_after_an_upgrade_or_a_new_setting() {
 
 #[test]
 fn blob_files_get_zstd_at_their_flush() {
-    let [old, new] = [ClusterLevel::V0_5, ClusterLevel::V0_6].map(|level| {
-        let (_dir, engine) = open(level, |config| config.blob_threshold = ByteSize(100));
+    let [lz4, zstd] = [BottomCompression::Inherit, BottomCompression::Auto].map(|bottom| {
+        let (_dir, engine) = open(|config| (config.blob_threshold, config.bottom_compression) = (ByteSize(100), bottom));
         write(&engine, 0..1);
         write(&engine, 0..300);
         must_have(&engine, 0..300);
         ssts(&engine)[0].files().nth(1).unwrap().file_bytes()
     });
-    assert!(new < old * 3 / 4, "{new} of {old}");
+    assert!(zstd < lz4 * 3 / 4, "{zstd} of {lz4}");
 }
 
 /// A store removes a keyspace in these two steps. The small one is deleted with tombstones.
 #[test]
 fn no_dictionary_keeps_a_removed_range() {
     for first in [980, 800] {
-        let (_dir, engine) = open(ClusterLevel::V0_6, |_| {});
+        let (_dir, engine) = open(|_| {});
         // The keys before the range place it in the dictionary's text.
         let before = (0..if first == 980 { 90 } else { 0 }).map(|number| (pair(number).0, pair(number + 5000).1));
         engine.ingest(CF, &mut before.chain((first..1500).map(pair))).unwrap();

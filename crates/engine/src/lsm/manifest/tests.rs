@@ -4,16 +4,12 @@ use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
 use super::*;
-use crate::lsm::format::{self, FORMAT_FILE};
+use crate::lsm::format;
 use crate::lsm::made_up::{MadeUp, span};
 use crate::{Batch, Engine, EngineConfig, LsmEngine};
 
 const SSTS: u64 = 16_000;
 const CF: Cf = Cf::Write;
-
-fn format_of(dir: &Path) -> String {
-    fs::read_to_string(dir.join(FORMAT_FILE)).unwrap()[..16].to_owned()
-}
 
 fn bases(dir: &Path) -> usize {
     let names = fs::read_dir(dir).unwrap().map(|file| file.unwrap().file_name());
@@ -40,7 +36,7 @@ fn a_change_writes_a_small_part_of_a_large_manifest() {
         1 << 20,
     );
     let mut commit = |version: &Version| {
-        let prepared = writer.prepare(version, &[])?;
+        let prepared = writer.prepare(version)?;
         writer.install(prepared)
     };
     let mut version = Version::default();
@@ -67,11 +63,7 @@ fn a_change_writes_a_small_part_of_a_large_manifest() {
         (2 * whole_bytes..4 * whole_bytes).contains(&written),
         "{written} of {whole_bytes}"
     );
-    assert_eq!((format_of(dir), bases(dir)), (format::FORMAT_3.to_owned(), 1));
-
-    writer.close(&version).unwrap();
-    assert_eq!((format_of(dir), bases(dir)), (format::FORMAT_2.to_owned(), 0));
-    assert_stored(dir, &version);
+    assert_eq!(bases(dir), 1);
 }
 
 #[test]
@@ -127,6 +119,8 @@ fn golden() {
     let base = Base::new(7, Manifest::of(&version, None));
     version[Cf::Default].remove(bottom, &span(0..1));
     let bytes = Manifest::of(&version, Some(&base)).encode_to_vec();
-    let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
-    assert_eq!(hex, format!("0a0a12080806120420012802{}10071801", "0a00".repeat(6)));
+    assert_eq!(
+        hex::encode(bytes),
+        format!("0a0a12080806120420012802{}10071801", "0a00".repeat(6))
+    );
 }

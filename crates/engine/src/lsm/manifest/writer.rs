@@ -1,8 +1,7 @@
-//! Replaces the manifest, and keeps the directory's format as old as its contents allow.
+//! Replaces the manifest, and writes its base.
 
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 
 use crypto::{Key, Usage};
 use prost::Message;
@@ -12,10 +11,7 @@ use super::base::Base;
 use crate::Result;
 use crate::disk::Disk;
 use crate::lsm::dir::Dir;
-use crate::lsm::format::{
-    self, FORMAT_2, FORMAT_3, FORMAT_4, FORMAT_5, FORMAT_5_ENCRYPTED, FORMAT_6, FORMAT_6_ENCRYPTED, Format,
-};
-use crate::lsm::sst::Sst;
+use crate::lsm::format::Format;
 use crate::lsm::version::Version;
 
 /// A manifest gets a new base beyond this share of the memtable size, within the following limits. That keeps it a small part
@@ -55,18 +51,8 @@ impl ManifestWriter {
         }
     }
 
-    /// Writes the manifest of `version`, in which the SSTs `new` appear for the first time. A failure changes no data.
-    pub fn prepare(&mut self, version: &Version, new: &[Arc<Sst>]) -> Result<Prepared> {
-        let has_secrets = self.disk.keyring().has_secrets();
-        if !self.format.has_summaries() && new.iter().any(|sst| sst.has_summary()) {
-            self.write_format(if has_secrets { FORMAT_6_ENCRYPTED } else { FORMAT_6 })?;
-        }
-        if !self.format.has_bound_blocks() && new.iter().any(|sst| sst.identity().binds_blocks) {
-            self.write_format(if has_secrets { FORMAT_5_ENCRYPTED } else { FORMAT_5 })?;
-        }
-        if new.iter().any(|sst| sst.is_zstd()) {
-            self.set_format(FORMAT_3)?;
-        }
+    /// Writes the manifest of `version`. A failure changes no data.
+    pub fn prepare(&mut self, version: &Version) -> Result<Prepared> {
         let (manifest, key) = (Manifest::of(version, self.base.as_ref()), self.disk.keyring().current());
         // A base is not kept under an old key.
         if manifest.encoded_len() <= self.bytes_max && self.usage.is_only(key.id()) {
@@ -76,7 +62,6 @@ impl ManifestWriter {
         if whole.encoded_len() <= self.bytes_max {
             return self.stage(&whole, Some(None), &key);
         }
-        self.set_format(FORMAT_3)?;
         let number = self.base.as_ref().map_or(0, |base| base.number) + 1;
         let path = Base::path(&self.dir, number);
         let written = whole
@@ -98,71 +83,24 @@ impl ManifestWriter {
         Ok(())
     }
 
-    /// The directory's durable format.
-    pub fn format(&self) -> Format {
-        self.format
-    }
-
     /// Does not include the size of a base that this process has written.
     pub fn key_usage(&self) -> Usage {
         self.usage.clone()
     }
 
-    /// Rewrites the manifest of the installed `version` unless it has the current key, and lowers the format if possible.
+    /// Rewrites the manifest of the installed `version` unless it has the current key. Records that the directory is
+    /// no longer encrypted, once the keyring has no secret.
     pub fn reseal(&mut self, version: &Version) -> Result<()> {
         if !self.usage.is_only(self.disk.keyring().current().id()) {
-            let prepared = self.prepare(version, &[])?;
+            let prepared = self.prepare(version)?;
             self.install(prepared)?;
         }
-        self.lower_format(version)
-    }
-
-    /// Replaces a manifest that has a base by a whole one, and [lowers the format](ManifestWriter::lower_format).
-    pub fn close(&mut self, version: &Version) -> Result<()> {
-        if self.base.is_some() {
-            let prepared = self.stage(&Manifest::of(version, None), Some(None), &self.disk.keyring().current())?;
-            self.install(prepared)?;
-        }
-        self.lower_format(version)
-    }
-
-    /// Returns the directory to format 2 if the installed `version` allows it, so that release 0.2.0 can open it again.
-    pub fn lower_format(&mut self, version: &Version) -> Result<()> {
-        if self.format.name == FORMAT_6_ENCRYPTED && !self.disk.keyring().has_secrets() {
-            self.write_format(FORMAT_6)?;
-        }
-        if self.format.name == FORMAT_5_ENCRYPTED && !self.disk.keyring().has_secrets() {
-            self.write_format(FORMAT_5)?;
-        }
-        if self.format.name == FORMAT_4 && !self.disk.keyring().has_secrets() {
-            self.set_format(FORMAT_3)?;
-        }
-        if self.format.name == FORMAT_3
-            && self.base.is_none()
-            && !version.extents_from(0).any(|(.., extent)| extent.sst.is_zstd())
-        {
-            self.set_format(FORMAT_2)?;
-        }
-        Ok(())
+        self.format.update(&self.dir, self.disk.keyring())
     }
 
     fn stage(&self, manifest: &Manifest, new_base: Option<Option<Base>>, key: &Key) -> Result<Prepared> {
         let (dir, mut usage) = (manifest.prepare(&self.disk, &self.dir, key)?, Usage::default());
         usage.add(key.id(), manifest.encoded_len() as u64);
         Ok(Prepared { dir, new_base, usage })
-    }
-
-    fn set_format(&mut self, name: &'static str) -> Result<()> {
-        // Formats 4 to 6 include the others.
-        if self.format.name != name && !self.disk.keyring().has_secrets() && !self.format.has_bound_blocks() {
-            self.write_format(name)?;
-        }
-        Ok(())
-    }
-
-    fn write_format(&mut self, name: &'static str) -> Result<()> {
-        format::write_format(&self.dir, name, self.format.key)?;
-        self.format.name = name;
-        Ok(())
     }
 }

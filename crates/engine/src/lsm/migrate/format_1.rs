@@ -137,6 +137,7 @@ mod tests {
     use rand::{Rng, SeedableRng};
 
     use super::*;
+    use crate::lsm::migrate::FORMAT_1;
     use crate::lsm::record::Body;
     use crate::lsm::{format, log};
     use crate::{Batch, Engine, EngineConfig, LsmEngine};
@@ -187,7 +188,8 @@ mod tests {
         append(2, "only in the WAL");
         wal.sync_locked().unwrap();
         model.extend([(key(1), "ingested".into()), (key(2), "only in the WAL".into())]);
-        format::write_format(dir, format::FORMAT_1, wal_key).unwrap();
+        let (name, key) = (FORMAT_1, wal_key);
+        format::Format { name, key }.write(dir).unwrap();
         model
     }
 
@@ -223,6 +225,6 @@ mod tests {
         let error = LsmEngine::open(dir.path(), &EngineConfig::default()).unwrap_err();
         assert!(matches!(error, Error::Corrupt { .. }), "{error:?}");
         let format = fs::read_to_string(dir.path().join("FORMAT")).unwrap();
-        assert!(format.starts_with(format::FORMAT_1));
+        assert!(format.starts_with(FORMAT_1));
     }
 }

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
-use base::{ByteSize, ClusterLevel, WallTime, codec};
+use base::{ByteSize, WallTime, codec};
 use bytes::Bytes;
 use crypto::{Keyring, MasterKey, MasterKeys};
 use rand::rngs::SmallRng;
@@ -11,6 +11,7 @@ use rand::{Rng, SeedableRng};
 
 use super::*;
 use crate::disk::Disk;
+use crate::lsm::migrate::tests::close_as_format_2;
 use crate::{Batch, Cursor, Engine, EngineConfig, LsmEngine, Snapshot};
 
 const RAW: Cf = Cf::RawDefault;
@@ -25,10 +26,8 @@ fn config(memtable_kib: u64) -> EngineConfig {
     }
 }
 
-fn open(dir: &Path, memtable_kib: u64, level: ClusterLevel) -> LsmEngine {
-    let engine = LsmEngine::open_inline(dir, &config(memtable_kib)).unwrap();
-    engine.set_cluster_level(level);
-    engine
+fn open(dir: &Path, memtable_kib: u64) -> LsmEngine {
+    LsmEngine::open_inline(dir, &config(memtable_kib)).unwrap()
 }
 
 fn key(number: u32) -> Bytes {
@@ -140,7 +139,10 @@ fn summaries_agree_with_a_scan() {
         let open = || LsmEngine::open_inline_on(&disk, dir.path(), &config(memtable_kib)).unwrap();
         let mut engine = open();
         for ts in 1..80 {
-            engine.set_cluster_level(if ts < 20 { ClusterLevel::V0_5 } else { ClusterLevel::V0_6 });
+            if ts == 20 {
+                close_as_format_2(engine);
+                engine = open();
+            }
             let first = rng.random_range(0..KEYS);
             let numbers = first..first + (1 << rng.random_range(2..10));
             let (span, mut batch) = (Span::new(&key(numbers.start), &key(numbers.end)), Batch::new());
@@ -188,18 +190,19 @@ fn summaries_agree_with_a_scan() {
 
 #[test]
 fn a_small_range_is_not_charged_for_its_neighbors() {
-    for (level, len) in [ClusterLevel::V0_5, ClusterLevel::V0_6]
-        .into_iter()
-        .flat_map(|level| [(level, 1000), (level, 100_000)])
-    {
+    for (is_old, len) in [(true, 1000), (true, 100_000), (false, 1000), (false, 100_000)] {
         let dir = tempfile::tempdir().unwrap();
-        let engine = open(dir.path(), 64 << 10, level);
+        let mut engine = open(dir.path(), 64 << 10);
         let large = (0..2_000_000 / len as u32).map(|number| (key(number), noise(number, len)));
         load(
             &engine,
             RAW,
             large.chain([1 << 24, 2 << 24].map(|number| (key(number), noise(number, 1000)))),
         );
+        if is_old {
+            close_as_format_2(engine);
+            engine = open(dir.path(), 64 << 10);
+        }
         let size = |start, end| engine.approximate_size(RAW, &key(start), &key(end)).unwrap();
         let sizes = [size(0, 1 << 24), size(1 << 24, 2 << 24), size(1 << 20, 1 << 24)];
         assert!(matches!(sizes, [2_000_000..2_200_000, 900..2000, 0]), "{sizes:?}");
@@ -214,7 +217,7 @@ fn slices_and_hints_read_a_small_part_of_the_data() {
         return;
     }
     let dir = tempfile::tempdir().unwrap();
-    let engine = open(dir.path(), 16 << 10, ClusterLevel::V0_6);
+    let engine = open(dir.path(), 16 << 10);
     let record = |number| {
         let is_new = u64::from(number == 2000);
         let record = [&b"P12345678e"[..], &is_new.to_be_bytes(), &noise(number, 1000)].concat();
@@ -234,12 +237,11 @@ fn slices_and_hints_read_a_small_part_of_the_data() {
 #[test]
 fn a_missing_or_corrupt_summary_is_estimated_until_the_scrub_has_the_file_rewritten() {
     let dir = tempfile::tempdir().unwrap();
-    let format = || std::fs::read_to_string(dir.path().join("FORMAT")).unwrap();
-    let engine = open(dir.path(), 16 << 10, ClusterLevel::V0_5);
-    engine.core.files.disk.inject_free_bytes(Some(1 << 30));
+    let engine = open(dir.path(), 16 << 10);
     load(&engine, RAW, (0..5000).map(|number| (key(number), vec![0; 190])));
-    assert!(format().starts_with("ferrite engine 5 key"));
-    engine.set_cluster_level(ClusterLevel::V0_6);
+    close_as_format_2(engine);
+    let engine = open(dir.path(), 16 << 10);
+    engine.core.files.disk.inject_free_bytes(Some(1 << 30));
     for _ in 0..2 {
         let estimate = total(&engine, RAW, &key(1000), &key(4000));
         assert!(
@@ -252,7 +254,7 @@ fn a_missing_or_corrupt_summary_is_estimated_until_the_scrub_has_the_file_rewrit
             (total(&engine, RAW, b"", b"").bytes, engine.corruptions()),
             (1_000_000, Vec::new())
         );
-        assert!(!total(&engine, RAW, b"", b"").is_unknown() && format().starts_with("ferrite engine 6 key"));
+        assert!(!total(&engine, RAW, b"", b"").is_unknown());
         // The summary is the first block of the type for metadata.
         let bytes = std::fs::read(&engine.sst_paths(RAW)[0]).unwrap();
         let offset = bytes.windows(5).position(|header| header == b"LSM\x03\x03").unwrap() + 50;
@@ -263,7 +265,7 @@ fn a_missing_or_corrupt_summary_is_estimated_until_the_scrub_has_the_file_rewrit
 #[test]
 fn a_compaction_reports_only_the_intervals_in_which_it_dropped_pairs() {
     let dir = tempfile::tempdir().unwrap();
-    let engine = open(dir.path(), 1024, ClusterLevel::V0_6);
+    let engine = open(dir.path(), 1024);
     engine.set_boundaries((0..10).map(|number| key(100 * number)).collect());
     load(&engine, RAW, (0..1000).map(|number| (key(number), vec![0; 90])));
     engine.set_filter(RAW, std::sync::Arc::new(|| Box::new(|at, _| *at == *key(950))));

@@ -33,9 +33,9 @@ pub type Dictionary = DDict<'static>;
 pub enum Codec {
     None = 0,
     Lz4 = 1,
-    /// Our extension of the `lsm-tree` format. It requires engine format 3.
+    /// Our extension of the `lsm-tree` format.
     Zstd = 128,
-    /// Each block has LZ4, zstd, or zstd with the file's dictionary. It requires engine format 6.
+    /// Each block has LZ4, zstd, or zstd with the file's dictionary.
     Adaptive = 129,
 }
 

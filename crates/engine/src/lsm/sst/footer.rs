@@ -20,6 +20,7 @@ use super::{
     BLOB_BYTES_PROPERTY, BLOB_FILES_PROPERTY, BLOCKED_FILTER_PROPERTY, BOUND_VERSION, DATA_BYTES_PROPERTY, PLAIN_VERSION,
     PREFIX_PROPERTY, REFERRING_VERSION, SUFFIX_PROPERTY, UNIQUE_ID_PROPERTY, corrupt, read_error,
 };
+use crate::lsm::migrate;
 use crate::span::Span;
 use crate::{Error, Result};
 
@@ -121,7 +122,7 @@ impl Footer {
         let suffix_min = number(SUFFIX_PROPERTY);
         let blob_pair_bytes = number(BLOB_BYTES_PROPERTY).unwrap_or(0);
         let unpacked_bytes = number(DATA_BYTES_PROPERTY).unwrap_or(0);
-        let unique_id = number(UNIQUE_ID_PROPERTY).unwrap_or_else(|| Identity::derive_id(metadata));
+        let unique_id = number(UNIQUE_ID_PROPERTY).unwrap_or_else(|| migrate::derive_unique_id(metadata));
         let binds_blocks = match get("table_version")?[..] {
             [PLAIN_VERSION] => false,
             [BOUND_VERSION | REFERRING_VERSION] => true,

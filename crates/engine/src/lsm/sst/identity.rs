@@ -1,7 +1,7 @@
 //! Distinguishes an SST from every other file, and each of its blocks from every other block.
 //!
 //! Every store numbers its SSTs from 0, and a plain checksum stays valid when its block is written to the wrong place. So each
-//! SST has a random ID in its metadata, which the manifest repeats. From engine format 5 on, the checksum of each block's header
+//! SST has a random ID in its metadata, which the manifest repeats. The checksum of each block's header
 //! also depends on that ID and on the block's offset. The header has the checksum of the body.
 //!
 //! The metadata and the cipher's header are read before the ID is known, so their checksums do not depend on it.
@@ -13,7 +13,7 @@ mod tests;
 
 use std::hash::{BuildHasher, Hasher, RandomState};
 
-use xxhash_rust::xxh3::{xxh3_64, xxh3_128_with_seed};
+use xxhash_rust::xxh3::xxh3_128_with_seed;
 
 use crate::span::Span;
 
@@ -22,29 +22,27 @@ use crate::span::Span;
 pub struct Identity {
     /// Never 0 if it is known.
     pub unique_id: u64,
-    /// True if the checksums depend on the ID and the offset.
+    /// True if the checksums depend on the ID and the offset, which they do except in [old](crate::migrate) files.
     pub binds_blocks: bool,
 }
 
 /// What the manifest says about an SST.
 #[derive(Default)]
 pub struct Expected {
-    /// 0 in a manifest that release 0.3.0 or an earlier one wrote.
+    /// 0 if an old manifest lacks it.
     pub unique_id: u64,
     /// The range that covers the file's extents, if the manifest has their bounds.
     pub span: Option<Span>,
 }
 
 impl Identity {
-    pub(super) fn for_new_file(binds_blocks: bool) -> Identity {
+    pub(super) fn for_new_file() -> Identity {
         // The standard library seeds its hashers from the system's random source.
         let unique_id = RandomState::new().build_hasher().finish().max(1);
-        Identity { unique_id, binds_blocks }
-    }
-
-    /// The ID of a file from release 0.3.0 or earlier. Its metadata has its number, key range, entry count and size.
-    pub(super) fn derive_id(metadata: &[u8]) -> u64 {
-        xxh3_64(metadata).max(1)
+        Identity {
+            unique_id,
+            binds_blocks: true,
+        }
     }
 
     /// `header` is the header of the block at `offset`, without this checksum.

@@ -286,12 +286,12 @@ impl OpenFile {
             .disk
             .create_new(&path)
             .map_err(|e| Error::from_io("create SST", &path, e))?;
-        let (path, identity) = (DeleteOnDrop(path), Identity::for_new_file(files.binds_blocks()));
+        let (path, identity) = (DeleteOnDrop(path), Identity::for_new_file());
         let mut writer = layout
             .compressor(role)
             .and_then(|compressor| Writer::new(&files.disk, file, id, identity, compressor, layout.partitioned, role))
             .map_err(|e| Error::from_io("create SST", &path.0, e))?;
-        if role != Role::Blob && files.summarizes() {
+        if role != Role::Blob {
             writer.summarize(cf, layout.table_bytes);
         }
         Ok(OpenFile { writer, id, role, path })

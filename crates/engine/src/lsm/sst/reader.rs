@@ -12,7 +12,6 @@ use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use crypto::KeyId;
-use lsm_tree::table::filter::standard_bloom::StandardBloomFilterReader;
 
 use super::blob::{Blob, Blobs};
 use super::block::{BlockCursor, Handle, Index};
@@ -21,6 +20,7 @@ use super::file::{BlockFile, Window};
 use super::footer::Footer;
 use super::identity::Identity;
 use super::{bloom, corrupt, key_hash};
+use crate::lsm::migrate::standard_bloom;
 use crate::span::Span;
 use crate::{Error, Result};
 
@@ -218,7 +218,7 @@ impl Sst {
         self.data_codec == Codec::Zstd
     }
 
-    /// Returns true if the SST has `codec`, and its data compresses well. That is unknown before engine format 6.
+    /// Returns true if the SST has `codec`, and its data compresses well. That is unknown for an old SST.
     pub fn is_shrunk_by(&self, codec: Codec) -> bool {
         self.is_shrunk && self.data_codec == codec
     }
@@ -323,11 +323,9 @@ impl Sst {
             );
         }
         if self.is_filter_blocked {
-            return Ok(bloom::probe_blocked(&block, hash));
+            return Ok(bloom::probe(&block, hash));
         }
-        let filter =
-            StandardBloomFilterReader::new(&block).map_err(|_| corrupt(&self.file.path, "has an invalid Bloom filter"))?;
-        Ok(filter.contains_hash(hash))
+        standard_bloom::probe(&block, hash).ok_or_else(|| corrupt(&self.file.path, "has an invalid Bloom filter"))
     }
 
     pub(super) fn root_index(&self) -> Result<Cow<'_, Bytes>> {

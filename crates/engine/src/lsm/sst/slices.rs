@@ -4,7 +4,7 @@
 //! them get their share of the slice by their stored size, which the index has. A small range is therefore exact, whatever its
 //! neighbors hold. The size of a block says nothing about values in blob files, so a slice with such values has no block skipped.
 //!
-//! **No summary.** An SST from before cluster level 6, or one whose summary is corrupt, is divided along its index. A few
+//! **No summary.** An [old](crate::migrate) SST, or one whose summary is corrupt, is divided along its index. A few
 //! sampled blocks give the compression ratio, and the bounds are the widest.
 
 use base::Ts;

@@ -4,8 +4,6 @@
 use std::fs::File;
 use std::io::{self, Write};
 
-use lsm_tree::file::MAGIC_BYTES;
-use lsm_tree::table::block::BlockType;
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::blob::Listed;
@@ -16,7 +14,7 @@ use super::identity::Identity;
 use super::seal::{self, Seal};
 use super::summary::SummaryWriter;
 use super::{
-    BLOB_BYTES_PROPERTY, BLOB_FILES_PROPERTY, BLOCKED_FILTER_PROPERTY, BOUND_VERSION, DATA_BYTES_PROPERTY, PLAIN_VERSION,
+    BLOB_BYTES_PROPERTY, BLOB_FILES_PROPERTY, BLOCK_MAGIC, BLOCKED_FILTER_PROPERTY, BOUND_VERSION, DATA_BYTES_PROPERTY,
     PREFIX_PROPERTY, REFERRING_VERSION, SUFFIX_PROPERTY, UNIQUE_ID_PROPERTY, bloom, key_hash,
 };
 use crate::disk::{Disk, PacedFile};
@@ -42,6 +40,15 @@ pub enum Role {
     SstWithPrefixes,
     /// It has no Bloom filter, because it is asked only for keys that it has.
     Blob,
+}
+
+/// The numbers are the tags in a block's header.
+#[derive(Clone, Copy)]
+enum BlockType {
+    Data = 0,
+    Index = 1,
+    Filter = 2,
+    Meta = 3,
 }
 
 pub struct Writer {
@@ -118,7 +125,7 @@ impl Writer {
         })
     }
 
-    /// Gives an SST with the target size `table_bytes` a summary, and the rest of format 6. Call it before the first entry.
+    /// Gives an SST with the target size `table_bytes` its summary. A blob file has none. Call it before the first entry.
     pub fn summarize(&mut self, cf: Cf, table_bytes: u64) {
         self.summary = Some(SummaryWriter::new(cf, table_bytes));
     }
@@ -148,10 +155,6 @@ impl Writer {
         }
         self.data.add_reference(key, separated, tail);
         Ok(())
-    }
-
-    fn has_format_6(&self) -> bool {
-        self.summary.is_some()
     }
 
     fn start_entry(&mut self, key: &[u8]) -> io::Result<()> {
@@ -233,12 +236,7 @@ impl Writer {
             self.indexes.push(partition(self.index.finish()));
         }
         if self.role != Role::Blob && (is_last || (self.is_partitioned && self.hashes.len() >= FILTER_KEYS)) {
-            let build = if self.has_format_6() {
-                bloom::build_blocked
-            } else {
-                bloom::build_standard
-            };
-            self.filters.push(partition(build(&self.hashes)));
+            self.filters.push(partition(bloom::build(&self.hashes)));
             self.hashes.clear();
         }
         // Aligned writes let the page cache use large folios.
@@ -254,12 +252,12 @@ impl Writer {
             _ => self.buffer.extend_from_slice(block),
         }
         if let Some(cipher) = &self.seal.cipher {
-            let context = seal::context(kind.into(), block.len() as u32);
+            let context = seal::context(kind as u8, block.len() as u32);
             cipher.seal(offset, &context, &mut self.buffer, start + HEADER_BYTES);
         }
         let (header, body) = self.buffer[start..].split_at_mut(HEADER_BYTES);
-        header[..4].copy_from_slice(&MAGIC_BYTES);
-        header[4] = kind.into();
+        header[..4].copy_from_slice(&BLOCK_MAGIC);
+        header[4] = kind as u8;
         header[5..21].copy_from_slice(&xxh3_128(body).to_le_bytes());
         header[21..25].copy_from_slice(&(body.len() as u32).to_le_bytes());
         header[25..29].copy_from_slice(&(block.len() as u32).to_le_bytes());
@@ -304,16 +302,9 @@ impl Writer {
         self.section(top_name, BlockType::Index, &top.finish())
     }
 
-    /// The properties that `lsm-tree` requires to open a file, and our own, sorted by name.
+    /// The properties of the `lsm-tree` format and our own, sorted by name.
     fn metadata(&self, blobs: &[Listed]) -> Vec<u8> {
-        let version = if !blobs.is_empty() {
-            assert!(self.identity.binds_blocks, "blob files require engine format 5");
-            REFERRING_VERSION
-        } else if self.identity.binds_blocks {
-            BOUND_VERSION
-        } else {
-            PLAIN_VERSION
-        };
+        let version = if blobs.is_empty() { BOUND_VERSION } else { REFERRING_VERSION };
         let properties: [(&str, &[u8]); _] = [
             ("block_count#data", &self.blocks.to_le_bytes()),
             ("block_count#filter", &(self.filters.len() as u64).to_le_bytes()),
@@ -348,7 +339,7 @@ impl Writer {
             block.add(BLOB_FILES_PROPERTY.as_bytes(), Some(&Listed::encode_all(blobs)[..]));
         }
         for (name, value) in properties {
-            if self.has_format_6() || !matches!(name, DATA_BYTES_PROPERTY | BLOCKED_FILTER_PROPERTY) {
+            if self.role != Role::Blob || !matches!(name, DATA_BYTES_PROPERTY | BLOCKED_FILTER_PROPERTY) {
                 block.add(name.as_bytes(), Some(value));
             }
         }

@@ -6,13 +6,12 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
-use base::{ByteSize, ClusterLevel};
+use base::ByteSize;
 use bytes::Bytes;
 use engine::{BottomCompression, Cf, Cursor, Engine, EngineConfig, LsmEngine, MemEngine, Resources, Snapshot};
 use tempfile::TempDir;
 
-/// Memtables so small that a few hundred writes pass through flushes and compactions. At cluster level 4, nearly all values go to
-/// blob files.
+/// Memtables so small that a few hundred writes pass through flushes and compactions. Nearly all values go to blob files.
 pub fn small() -> EngineConfig {
     testkit::reserve_core();
     EngineConfig {
@@ -28,15 +27,20 @@ pub fn open(dir: &Path, config: &EngineConfig) -> engine::Result<LsmEngine> {
     LsmEngine::open_on(&keys::disk(dir), dir, config)
 }
 
-/// Opens the engine with the threads and the memtable stripes of a machine with 48 cores, and with the newest formats.
+/// Opens the engine with the threads and the memtable stripes of a machine with 48 cores.
 pub fn open_parallel(dir: &Path, config: &EngineConfig) -> LsmEngine {
     let resources = Resources {
         cores: 48,
         memory_bytes: 64 << 30,
     };
-    let engine = LsmEngine::open_sized(&keys::disk(dir), dir, config, resources).unwrap();
-    engine.set_cluster_level(ClusterLevel::NEWEST);
-    engine
+    LsmEngine::open_sized(&keys::disk(dir), dir, config, resources).unwrap()
+}
+
+pub fn without_blobs(config: EngineConfig) -> EngineConfig {
+    EngineConfig {
+        blob_threshold: ByteSize(0),
+        ..config
+    }
 }
 
 pub fn with_zstd(config: EngineConfig) -> EngineConfig {
@@ -64,8 +68,6 @@ pub enum Kind {
     Lsm,
     /// With many threads, blob files, zstd in the bottom level, and encryption.
     ParallelLsm,
-    #[cfg(feature = "rocksdb")]
-    RocksDb,
 }
 
 /// An engine that can be closed and opened again over the same data.
@@ -94,10 +96,8 @@ impl Fixture {
     fn open(&self) -> Arc<dyn Engine> {
         match self.kind {
             Kind::Memory => Arc::new(self.memory.clone()),
-            Kind::Lsm => Arc::new(LsmEngine::open(self.dir.path(), &small()).unwrap()),
+            Kind::Lsm => Arc::new(LsmEngine::open(self.dir.path(), &without_blobs(small())).unwrap()),
             Kind::ParallelLsm => Arc::new(open_parallel(self.dir(), &with_zstd(small()))),
-            #[cfg(feature = "rocksdb")]
-            Kind::RocksDb => Arc::new(engine::RocksEngine::open(self.dir.path(), &small()).unwrap()),
         }
     }
 

@@ -68,7 +68,6 @@ pub fn number(engine: &dyn Engine) -> u64 {
 pub fn write_forever(dir: &Path) {
     let disk = keys::disk(dir);
     let engine = engine::open_on(&disk, dir, &small()).unwrap();
-    engine.set_cluster_level(base::ClusterLevel::NEWEST);
     keys::while_rotating(&*engine, disk.keyring(), || write_batches(&*engine));
 }
 

@@ -57,14 +57,12 @@ fn process_and_store_metrics_and_the_version_are_exported() {
         assert!(node.metric("process_resident_memory_bytes") > 1e6);
         assert!((1.0..node.metric("process_max_fds")).contains(&node.metric("process_open_fds")));
     }
-    if node.report()["stores"][0]["engine"] == "fjall" {
-        let lookups = |labels: &str| node.metric(&format!("ferrite_engine_cache_lookups_total{{{labels}}}"));
-        WAIT.must_hold("a cached row is read", || {
-            cluster.ctl(&["get", "k"]).status.success() && lookups(r#"cache="row",outcome="hit""#) > 0.0
-        });
-        assert!(lookups(r#"cache="block",outcome="miss""#) > 0.0);
-        assert!(page(node, "metrics").1.contains(&of_store("engine_compaction_backlog_bytes")));
-    }
+    let lookups = |labels: &str| node.metric(&format!("ferrite_engine_cache_lookups_total{{{labels}}}"));
+    WAIT.must_hold("a cached row is read", || {
+        cluster.ctl(&["get", "k"]).status.success() && lookups(r#"cache="row",outcome="hit""#) > 0.0
+    });
+    assert!(lookups(r#"cache="block",outcome="miss""#) > 0.0);
+    assert!(page(node, "metrics").1.contains(&of_store("engine_compaction_backlog_bytes")));
 
     let store = cluster.ctl_json(&["store"]).remove(0);
     assert_eq!([&store["version"], &store["ferrite_version"]], ["8.5.0", server::VERSION]);

@@ -28,10 +28,7 @@ fn letters(number: u64) -> Vec<u8> {
 
 fn files(dir: &Path, disk: &Disk) -> Files {
     fs::create_dir_all(tables_dir(dir, Cf::Default)).unwrap();
-    let files = Files::new(disk, dir, 1 << 20);
-    files.bind_blocks();
-    files.summarize();
-    files
+    Files::new(disk, dir, 1 << 20)
 }
 
 fn write(files: &Files, codec: Codec, value: fn(u64) -> Vec<u8>) -> Arc<Sst> {
