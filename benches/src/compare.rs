@@ -21,10 +21,9 @@ pub const BASELINE: &str = "baseline";
 /// The name of the second copy of the baseline.
 pub const CONTROL: &str = "control";
 const THIS_BUILD: &str = "this build";
-const ROCKSDB: &str = "RocksDB engine";
 const EXTERNAL: &str = "external";
 /// The systems that are measured only for comparison, and have no goals.
-pub const REFERENCES: [&str; 4] = [BASELINE, CONTROL, ROCKSDB, EXTERNAL];
+pub const REFERENCES: [&str; 3] = [BASELINE, CONTROL, EXTERNAL];
 const DEFAULT_BINARY: &str = "target/release/ferrite";
 
 #[derive(clap::Args)]
@@ -39,9 +38,6 @@ pub struct Args {
     /// Also measure this older `ferrite` binary. The goals assume release 0.4.0, and those of `disk` 0.5.0.
     #[arg(long)]
     baseline: Option<PathBuf>,
-    /// Also measure the RocksDB engine, with this `ferrite` binary built with `--features rocksdb`.
-    #[arg(long)]
-    rocksdb: Option<PathBuf>,
     /// Directory for all data, on a real disk. The data is removed afterwards.
     #[arg(long, default_value = "target")]
     pub dir: PathBuf,
@@ -60,7 +56,7 @@ pub struct External {
     #[arg(long, requires = "pd", value_delimiter = ',')]
     pids: Vec<u32>,
     /// Measure only that cluster.
-    #[arg(long, requires = "pd", conflicts_with_all = ["baseline", "builds", "rocksdb"])]
+    #[arg(long, requires = "pd", conflicts_with_all = ["baseline", "builds"])]
     only_pd: bool,
 }
 
@@ -75,7 +71,7 @@ pub struct System {
 
 #[derive(Clone)]
 enum Source {
-    Binary { path: PathBuf, engine: &'static str },
+    Binary { path: PathBuf },
     Running { pd: String, pids: Vec<u32> },
 }
 
@@ -90,9 +86,8 @@ impl Args {
         let is_only_external = external.is_some_and(|external| external.only_pd);
         let mut systems = Vec::new();
         for (name, path) in if is_only_external { Vec::new() } else { self.binaries()? } {
-            let engine = if name == ROCKSDB { "rocksdb" } else { "fjall" };
             let version = version(&path).await?;
-            let source = Source::Binary { path, engine };
+            let source = Source::Binary { path };
             let access = Access::Plaintext;
             systems.push(System {
                 name,
@@ -135,10 +130,7 @@ impl Args {
         let system = |(name, access, is_encrypted): (&str, Access, bool)| System {
             name: name.to_owned(),
             version: version.clone(),
-            source: Source::Binary {
-                path: path.clone(),
-                engine: "fjall",
-            },
+            source: Source::Binary { path: path.clone() },
             access,
             is_encrypted,
         };
@@ -160,7 +152,6 @@ impl Args {
         if let Some(baseline) = named(BASELINE, self.baseline.clone()) {
             binaries.insert(1, baseline);
         }
-        binaries.extend(named(ROCKSDB, self.rocksdb.clone()));
         Ok(binaries)
     }
 }
@@ -178,7 +169,7 @@ impl System {
             ..setup.clone()
         };
         let cluster = match &self.source {
-            Source::Binary { path, engine } => Cluster::start(path, engine, setup, parent).await,
+            Source::Binary { path } => Cluster::start(path, setup, parent).await,
             Source::Running { .. } if setup.memory_limit.is_some() => {
                 Err(anyhow!("cannot limit the memory of a running cluster"))
             }
@@ -265,7 +256,6 @@ mod tests {
                 ferrite: None,
                 builds: builds.iter().map(|build| parse_build(build)).collect::<Result<_>>()?,
                 baseline: Some("old".into()),
-                rocksdb: None,
                 dir: PathBuf::new(),
                 out: PathBuf::new(),
             };

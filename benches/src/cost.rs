@@ -48,10 +48,10 @@ pub struct Args {
     #[arg(long, value_delimiter = ',', value_parser = PossibleValuesParser::new(case::selectors()))]
     only: Vec<String>,
     /// Exit with code 1 if a count that repeats is over 3% above the baseline file, in each of three attempts.
-    #[arg(long, conflicts_with_all = ["operations", "rounds", "baseline", "rocksdb", "builds"])]
+    #[arg(long, conflicts_with_all = ["operations", "rounds", "baseline", "builds"])]
     check: bool,
     /// Write the medians of the measured cases to the baseline file. The default is then three rounds.
-    #[arg(long, conflicts_with_all = ["operations", "check", "baseline", "rocksdb", "builds"])]
+    #[arg(long, conflicts_with_all = ["operations", "check", "baseline", "builds"])]
     update: bool,
     /// The baseline file of --check and --update.
     #[arg(long, default_value = "benches/cost-baseline.json")]

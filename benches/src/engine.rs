@@ -22,11 +22,7 @@ use crate::spread;
 #[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
 enum Kind {
     Memory,
-    #[value(alias = "fjall")]
     Lsm,
-    /// In builds with the feature `rocksdb`.
-    #[cfg(feature = "rocksdb")]
-    Rocksdb,
 }
 
 #[derive(clap::Args)]
@@ -118,8 +114,6 @@ fn open(kind: Kind, dir: &Path) -> Result<Arc<dyn Engine>> {
     Ok(match kind {
         Kind::Memory => Arc::new(MemEngine::new()),
         Kind::Lsm => Arc::new(LsmEngine::open(dir, &config)?),
-        #[cfg(feature = "rocksdb")]
-        Kind::Rocksdb => Arc::new(engine::RocksEngine::open(dir, &config)?),
     })
 }
 

@@ -41,7 +41,7 @@ use clap::Parser;
 #[derive(Parser)]
 #[command(name = "ferrite-bench", version, about = "Whole-system benchmarks of Ferrite")]
 enum Bench {
-    /// Measure the YCSB workloads and the cost of stored data, compared with an older build, RocksDB or another cluster.
+    /// Measure the YCSB workloads and the cost of stored data, compared with an older build or another cluster.
     Ycsb(ycsb::Args),
     /// Measure sysbench, TPC-C and analytic scans through TiDB, compared with an older build or another cluster.
     Sql(sql::Args),

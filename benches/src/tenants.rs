@@ -52,7 +52,7 @@ pub async fn run(args: &Args) -> Result<bool> {
         has_keyspaces: true,
         ..Setup::stores(1)
     };
-    let cluster = Cluster::start(&args.ferrite, "fjall", &setup, &args.dir).await?;
+    let cluster = Cluster::start(&args.ferrite, &setup, &args.dir).await?;
     for name in [CLIENT, NEIGHBOR] {
         cluster.ctl(&["keyspace", "create", name]).await?;
         cluster.ctl(&["grant", name, "write", "--keyspace", name]).await?;

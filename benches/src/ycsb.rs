@@ -83,10 +83,10 @@ pub struct Args {
     #[arg(long, default_value = "2m")]
     settle: base::Span,
     /// Compare this build with a grant for the client's keys, and without any. Both use TLS.
-    #[arg(long, conflicts_with_all = ["baseline", "builds", "rocksdb", "pd"])]
+    #[arg(long, conflicts_with_all = ["baseline", "builds", "pd"])]
     grants: bool,
     /// Compare this build with and without encryption at rest. The default case then has ten times the data of the cache.
-    #[arg(long, conflicts_with_all = ["baseline", "builds", "rocksdb", "pd", "grants"])]
+    #[arg(long, conflicts_with_all = ["baseline", "builds", "pd", "grants"])]
     encryption: bool,
     /// Stop the servers with SIGTERM after each case, so that an instrumented binary writes its profile.
     #[arg(long)]

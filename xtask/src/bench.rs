@@ -23,7 +23,7 @@ use crate::{dpdk, needs, system, tools};
 ///   disk         bytes written to a device, space and CPU of bulk loads of JSON and of incompressible values; requires root
 ///   disk-latency 20 minutes of writes on a cloud volume's limits, during backups and Raft snapshots; requires root
 ///   tenants      one tenant's p99 while another sends ten times its rate quota
-///   engine       the storage engines; --rocksdb includes RocksDB
+///   engine       the storage engines
 ///   copr         pushed-down queries, compared with DuckDB, and with unistore if TIDB_SERVER is set
 ///   tso          timestamp throughput
 ///   entry        the server CPU that an entry port adds to a request
@@ -176,23 +176,9 @@ fn has_flag(arguments: &[String], flags: &[&str]) -> bool {
     names.any(|name| flags.contains(&name))
 }
 
-/// Builds RocksDB only on request, because it is slow to compile (docs/internals/engine.md).
 fn engine(arguments: &[String]) -> Result<Outcome> {
-    let (rocksdb, arguments): (Vec<_>, Vec<_>) = arguments.iter().cloned().partition(|word| word == "--rocksdb");
-    stage::must(&mut if rocksdb.is_empty() {
-        workspace::build(Profile::Release, PACKAGES)
-    } else {
-        workspace::cargo(&[
-            "build",
-            "--locked",
-            "--release",
-            "-p",
-            "ferrite-bench",
-            "--features",
-            "rocksdb",
-        ])
-    })?;
-    stage::run(&mut harness(Profile::Release, &arguments)?)
+    stage::must(&mut workspace::build(Profile::Release, PACKAGES))?;
+    stage::run(&mut harness(Profile::Release, arguments)?)
 }
 
 /// Passes `ferrite-bench` the command that starts each client's load generator.

@@ -111,7 +111,7 @@ impl Cluster {
     }
 
     /// Starts servers with default settings except for the cache and `setup`, and waits until the first region has its replicas.
-    pub async fn start(binary: &Path, engine: &str, setup: &Setup, parent: &Path) -> Result<Cluster> {
+    pub async fn start(binary: &Path, setup: &Setup, parent: &Path) -> Result<Cluster> {
         let stores = setup.stores;
         let mut cluster = Cluster {
             binary: binary.to_owned(),
@@ -138,7 +138,7 @@ impl Cluster {
         };
         fs::write(
             &config,
-            format!("[engine]\nkind = \"{engine}\"\ncache-size = \"{cache}\"\n{regions}{placement}{security}"),
+            format!("[engine]\ncache-size = \"{cache}\"\n{regions}{placement}{security}"),
         )?;
         let mut args = vec![format!("--config={}", config.display())];
         args.extend(setup.has_keyspaces.then(|| "--api-version=v2".to_owned()));
