@@ -1,17 +1,15 @@
 //! The command line.
 
 use std::io::Read as _;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::ExitCode;
 use std::sync::Arc;
 
 use anyhow::Context as _;
-use chassis::Configuration as _;
 use chassis::cli::{ConfigFlags, print, shutdown_signal};
 use clap::{Args, Parser, Subcommand};
-use redis_model::Migration;
 
-use crate::config::{Backend, Config};
+use crate::config::Config;
 use crate::control::Control;
 use crate::registry::Registry;
 use crate::users::Secret;
@@ -57,21 +55,11 @@ enum Command {
     },
     /// Copy all keys of a running Redis server into a Ferrite pool, and verify the copy.
     Import(crate::import::Args),
-    /// Convert the strings that release 0.1 or 0.2 stored in a Ferrite pool. Until then, reads are slower, and backups
-    /// and flashbacks of the pool can fail.
+    /// Convert the raw records of a Ferrite pool, with their expiries. Stop all of the pool's proxies first.
     ///
-    /// Proxies can keep serving the pool, unless they are of those releases or have ferrite-layout = "raw".
-    Migrate {
-        /// Configuration file (TOML).
-        #[arg(long, value_name = "FILE")]
-        config: PathBuf,
-        /// The name of the pool.
-        #[arg(long, value_name = "NAME")]
-        pool: String,
-        /// Also convert the records that another pool with an overlapping prefix may own. That pool loses them.
-        #[arg(long)]
-        take_ambiguous: bool,
-    },
+    /// A pool that stored raw records, as with ferrite-layout = "raw", does not start with another layout until they are converted.
+    /// If the command is interrupted, repeat it.
+    Migrate(crate::migrate::Args),
     /// Read a password from standard input and print its hash, for `password` in the configuration.
     HashPassword,
 }
@@ -120,37 +108,9 @@ pub fn main() -> ExitCode {
             print(&converted)
         }
         Command::Import(args) => crate::import::run(args),
-        Command::Migrate {
-            config,
-            pool,
-            take_ambiguous,
-        } => migrate(config, pool, *take_ambiguous),
+        Command::Migrate(args) => crate::migrate::run(args),
         Command::HashPassword => hash_password(),
     })
-}
-
-fn migrate(path: &Path, name: &str, takes_ambiguous: bool) -> anyhow::Result<ExitCode> {
-    let config = Config::load(path).map_err(anyhow::Error::msg)?;
-    let errors = config.validate();
-    anyhow::ensure!(errors.is_empty(), "{}", errors.join("\n"));
-    let pool = config
-        .pools
-        .iter()
-        .find(|pool| pool.name == name && pool.backend == Backend::Ferrite);
-    let pool = pool.with_context(|| format!("{} has no Ferrite pool named {name:?}", path.display()))?;
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let known: &[_] = if takes_ambiguous { &[] } else { &config.pools };
-    let backend = crate::ferrite::Backend::of(pool, known, None);
-    let Migration { moved, ambiguous } = runtime.block_on(async { anyhow::Ok(backend.database().await?.migrate().await?) })?;
-    let code = print(&format!("converted {moved} keys\n"))?;
-    if ambiguous == 0 {
-        return Ok(code);
-    }
-    eprintln!(
-        "left {ambiguous} records that another pool may own, because one ferrite-prefix starts with the other. Migrate the pool \
-         that owns them with --take-ambiguous, and then the other one"
-    );
-    Ok(ExitCode::from(1))
 }
 
 fn hash_password() -> anyhow::Result<ExitCode> {
@@ -179,7 +139,7 @@ fn serve(config: Config, path: Option<PathBuf>) -> anyhow::Result<ExitCode> {
         .context("start the control plane")?;
     let registry = Arc::new(Registry::default());
     let workers = runtime.block_on(async {
-        let control = Control::start(config, path, Arc::clone(&registry))?;
+        let control = Control::start(config, path, Arc::clone(&registry)).await?;
         let (started, listening) = std::sync::mpsc::sync_channel(threads); // one message from each thread
         let workers: Vec<_> = worker::Channels::for_threads(threads)
             .into_iter()

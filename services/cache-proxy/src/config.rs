@@ -225,8 +225,11 @@ section! { "pools",
         /// version. Changes on reload.
         pub ferrite_keyspace: String = String::new(),
         /// How a Ferrite pool stores its data. `auto` uses transactions, unless the cluster has API V1TTL. `raw` stores only
-        /// strings, in the format that proxies of releases 0.1 and 0.2 can read. Changes on reload.
+        /// strings, as raw records. Changes on reload, but to `auto` only after `ferrite-cache-proxy migrate` has converted those.
         pub ferrite_layout: Layout = Layout::Auto,
+        /// Key prefixes under which raw records belong to another application, or to another pool. Each starts with
+        /// `ferrite-prefix`. Those records do not keep the pool from starting, and `migrate` leaves them. Changes on reload.
+        pub ferrite_foreign_prefixes: Vec<String> = Vec::new(),
         /// How long a Lua script on a Ferrite pool may run, including its commands, 1ms to 1m. A script that runs longer is
         /// stopped, and none of its writes are applied. Changes on reload.
         pub script_time_max: Span = Span::secs(5),

@@ -42,6 +42,7 @@ pub mod mailbox;
 pub mod memcached;
 pub mod meter;
 pub mod metrics;
+mod migrate;
 pub mod net;
 pub mod out;
 pub mod pool;

@@ -15,7 +15,7 @@ use crate::value::{Body, Kind, Value};
 pub(crate) const STRING_BYTES_MAX: u64 = 512 << 20;
 const CHUNK_BYTES: u64 = 32 << 10;
 /// A string stays in its head up to this length, so that `GET` takes one request. Every command on a key loads its head, including
-/// `TTL` and `UNLINK`. Release 0.4.0 wrote heads of up to 1 MiB.
+/// `TTL` and `UNLINK`. A stored head can be [longer](crate::migrate).
 const HEAD_BYTES_MAX: u64 = 2 * CHUNK_BYTES;
 
 fn subkey(chunk: u64) -> Bytes {

@@ -7,7 +7,6 @@
 mod commit;
 mod events;
 mod listing;
-mod raw;
 mod scripts;
 mod watch;
 
@@ -17,7 +16,6 @@ use bytes::Bytes;
 use rand::SeedableRng as _;
 use rand::rngs::SmallRng;
 
-pub(crate) use self::raw::RawRecords;
 pub use self::watch::Watch;
 use crate::collection::ranks::RankChanges;
 use crate::command::Command;
@@ -54,8 +52,6 @@ struct Slot {
     stored_id: Option<Stamp>,
     /// The current value. It can be expired.
     value: Option<Value>,
-    /// The raw record that `value` came from.
-    raw: Option<Bytes>,
     is_dirty: bool,
     /// True if the commit must check that the head has not changed.
     is_checked: bool,
@@ -330,14 +326,12 @@ impl<'a> Context<'a> {
         let heads = keys.iter().map(|(head, _)| head.clone()).collect();
         let mut stored = self.records.transaction()?.get(heads)?;
         stored.sort_by(|a, b| a.0.cmp(&b.0));
-        let mut raw = self.read_raw(&keys, &stored)?;
         self.heads.reserve(keys.len());
         self.slots.reserve(keys.len());
         let mut stored = stored.into_iter().peekable();
         for (head, name) in keys {
             let record = stored.next_if(|(key, _)| *key == head).map(|(_, record)| record);
-            let raw = raw.remove(&head);
-            self.insert_slot(head, name, record, raw);
+            self.insert_slot(head, name, record);
         }
         if stored.next().is_some() {
             return Err(Error::Unavailable("a store returned a record that was not requested".into()).into());
@@ -345,10 +339,9 @@ impl<'a> Context<'a> {
         Ok(())
     }
 
-    /// Adds a key with its head record and its raw record, which takes precedence.
-    pub fn insert_slot(&mut self, head: Bytes, name: Bytes, stored: Option<Bytes>, raw: Option<Bytes>) {
+    /// Adds a key with its head record.
+    pub fn insert_slot(&mut self, head: Bytes, name: Bytes, stored: Option<Bytes>) {
         let decoded = stored.clone().and_then(Head::decode);
-        let item = raw.as_ref().and_then(crate::Item::decode);
         let long_name = decoded.as_ref().map(|head| &head.long_name).filter(|name| !name.is_empty());
         let stored_id = decoded.as_ref().and_then(|head| head.value.external_id());
         self.has_elements |= stored_id.is_some();
@@ -359,8 +352,7 @@ impl<'a> Context<'a> {
             stored,
             indexed: decoded.as_ref().map_or(0, |head| head.indexed),
             stored_id,
-            raw: raw.filter(|_| item.is_some()),
-            value: item.map(crate::Item::into_value).or(decoded.map(|head| head.value)),
+            value: decoded.map(|head| head.value),
             is_dirty: false,
             is_checked: false,
         });

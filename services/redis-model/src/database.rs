@@ -12,7 +12,7 @@ use bytes::Bytes;
 
 pub use self::steps::{Executed, Step};
 use crate::command::{Command, Keys};
-use crate::context::{Abort, Context, Failure, Outcome, RawRecords, Watch};
+use crate::context::{Abort, Context, Failure, Outcome, Watch};
 use crate::executor::{Access, Executor, JobKey};
 use crate::layout::Layout;
 use crate::pubsub::keyspace::{Refresher, Setting};
@@ -34,9 +34,6 @@ pub struct Options {
     pub client: client::ClientOptions,
     /// The start of every record's key. Databases with the same prefix share their data.
     pub prefix: Bytes,
-    /// The prefixes of other pools that start with `prefix`, or with which it starts. Raw records under both have no clear owner,
-    /// so they are not migrated, swept or flushed.
-    pub overlapping_prefixes: Vec<Bytes>,
     /// The most data in the reply to one command, script or `EXEC`. Default 512 MiB.
     pub reply_bytes_max: usize,
     pub scripts: script::Limits,
@@ -48,7 +45,6 @@ impl Default for Options {
             endpoints: Vec::new(),
             client: client::ClientOptions::default(),
             prefix: Bytes::new(),
-            overlapping_prefixes: Vec::new(),
             reply_bytes_max: 512 << 20,
             scripts: script::Limits::default(),
         }
@@ -74,14 +70,6 @@ pub struct Stats {
     pub clock_skew_ms: i64,
 }
 
-/// The result of [`Database::migrate`].
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Migration {
-    pub moved: u64,
-    /// The strings that were left, because a pool in [`Options::overlapping_prefixes`] may own them.
-    pub ambiguous: u64,
-}
-
 #[derive(Default)]
 pub(crate) struct Counters {
     pub commands: AtomicU64,
@@ -95,7 +83,6 @@ pub(crate) struct Counters {
 pub(crate) struct Shared {
     pub layout: Layout,
     pub storage: Box<dyn Storage>,
-    pub raw: RawRecords,
     pub executor: Executor,
     pub scripts: Arc<Scripts>,
     pub reply_bytes_max: usize,
@@ -153,7 +140,6 @@ impl Database {
         let shared = Arc::new(Shared {
             layout: Layout::new(options.prefix),
             storage,
-            raw: RawRecords::new(options.client.api == client::Api::V1, options.overlapping_prefixes),
             executor: Executor::new(options.client.deadline),
             scripts: Arc::new(Scripts::new(options.scripts)),
             reply_bytes_max: options.reply_bytes_max,
@@ -181,15 +167,6 @@ impl Database {
                 .clone()
                 .map(|(endpoints, options)| Clients::new(endpoints, options)),
         }
-    }
-
-    /// Moves every string that is in a raw record to the current format. Reads are faster afterwards.
-    /// No proxy that uses raw records may serve the prefix any more, because it would not find the strings.
-    pub async fn migrate(&self) -> Result<Migration, Error> {
-        let (sender, receiver) = tokio::sync::oneshot::channel();
-        let shared = Arc::clone(&self.0.shared);
-        base::thread::spawn("redis-migrate", move || drop(sender.send(crate::sweeper::migrate(&shared))));
-        receiver.await.unwrap_or(Err(Error::Undetermined))
     }
 
     pub fn stats(&self) -> Stats {
@@ -369,25 +346,17 @@ impl Handle {
         read: impl FnOnce(&mut Context<'_>) -> Outcome<T>,
     ) -> Result<Option<T>, Error> {
         let shared = self.shared();
-        let (Some(clients), Some(has_raw), true) = (&self.clients, shared.raw.exist(), shared.storage.clock().is_set()) else {
+        let (Some(clients), true) = (&self.clients, shared.storage.clock().is_set()) else {
             return Ok(None);
         };
-        // The raw record comes first, because adoption deletes it last.
-        let raw = match has_raw.then(|| shared.raw_key(db, name)).flatten() {
-            Some(key) => Box::pin(clients.raw_get(key)).await.map_err(Abort::into_error)?,
-            None => None,
-        };
         let head = shared.layout.head(db, name);
-        let stored = match raw.as_ref().and_then(Item::decode) {
-            Some(_) => None,
-            None => match clients.latest(head.clone()).await {
-                Ok(stored) => stored,
-                Err(Abort::Failed(error)) => return Err(error),
-                Err(_) => return Ok(None),
-            },
+        let stored = match clients.latest(head.clone()).await {
+            Ok(stored) => stored,
+            Err(Abort::Failed(error)) => return Err(error),
+            Err(_) => return Ok(None),
         };
         let mut cx = Context::new(shared, None);
-        cx.insert_slot(head, name.clone(), stored, raw);
+        cx.insert_slot(head, name.clone(), stored);
         Ok(read(&mut cx).ok())
     }
 
@@ -400,13 +369,6 @@ impl Handle {
             Err(failure) => return Err(failure.into_abort().into_error()),
         };
         for db in databases {
-            let flush_raw = move |cx: &mut Context<'_>| match cx.in_db(db, |cx| cx.flush_raw()) {
-                Err(Failure::Reply(text)) => Ok(Some(text)),
-                outcome => outcome.map(|()| None),
-            };
-            if let Some(text) = shared.executor.call(Vec::new(), flush_raw).await? {
-                return Ok(Reply::Error(text));
-            }
             let mut span = shared.layout.heads(db, &[]);
             while !span.is_empty() {
                 let flush_page = move |cx: &mut Context<'_>| {

@@ -40,8 +40,6 @@ pub(crate) enum Abort {
     Conflict(Option<Bytes>),
     /// A step was discarded. The next attempt leaves it out.
     Restart,
-    /// These keys are in raw records, and must move before a transaction can depend on them.
-    Adopt(Vec<Bytes>),
     /// A read that started without a transaction needs more than the key's own record.
     NeedsTransaction,
     Failed(Error),
@@ -58,7 +56,7 @@ impl Abort {
     pub fn into_error(self) -> Error {
         match self {
             Abort::Failed(error) => error,
-            Abort::Conflict(_) | Abort::Restart | Abort::Adopt(_) | Abort::NeedsTransaction => Error::Contended,
+            Abort::Conflict(_) | Abort::Restart | Abort::NeedsTransaction => Error::Contended,
         }
     }
 }

@@ -11,11 +11,10 @@ use crate::layout::{Layout, Stamp};
 
 /// Panics unless a head may be written with these properties.
 ///
-/// Transactions conflict only on heads, so a write that the commit does not check could be lost. A raw record would take
-/// precedence over the head. The sweeper finds a key only through an entry in the expiry index that is not too late.
-pub(crate) fn check_written_head(is_checked: bool, has_raw_record: bool, indexed: u64, expires: u64) {
+/// Transactions conflict only on heads, so a write that the commit does not check could be lost. The sweeper finds a key only
+/// through an entry in the expiry index that is not too late.
+pub(crate) fn check_written_head(is_checked: bool, indexed: u64, expires: u64) {
     assert!(is_checked, "the commit must check every head that it writes");
-    assert!(!has_raw_record, "a raw record must be adopted before its key is written");
     assert!(
         indexed <= expires && (indexed == 0) == (expires == 0),
         "a key that expires at {expires} is indexed at {indexed}"

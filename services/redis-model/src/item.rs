@@ -1,4 +1,4 @@
-//! A string as memcached sees it, and the raw record in which release 0.2.0 stored one.
+//! A string as memcached sees it, and the record in which a pool without transactions stores one.
 
 use bytes::Bytes;
 

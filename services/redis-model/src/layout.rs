@@ -9,7 +9,7 @@
 //! | `t` | time, database, name | Nothing: the expiry index |
 //! | `g` | time, collection ID | Where the deletion of a dropped collection's elements continues |
 //! | `s` | database | Nothing: locked by transactions that list keys and then write |
-//! | `m` | slot | The start timestamp of a transaction that [moved](crate::moves) raw records |
+//! | `m` | | Reserved: a pool can have such records, which nothing reads |
 
 use std::borrow::Cow;
 use std::ops::Range;
@@ -208,20 +208,6 @@ impl Layout {
         self.key(b's', &[db], &[])
     }
 
-    pub fn move_record(&self, slot: u8) -> Bytes {
-        self.key(b'm', &[slot], &[])
-    }
-
-    /// Returns the pool's entry in the directory of pools, which is outside its prefix.
-    pub fn directory_entry(&self) -> Bytes {
-        [&b"\0p"[..], &self.prefix[..]].concat().into()
-    }
-
-    /// Returns the key of the raw record in which release 0.2.0 stored `name`.
-    pub fn raw(&self, name: &[u8]) -> Bytes {
-        [&self.prefix, name].concat().into()
-    }
-
     fn root_len(&self) -> usize {
         self.prefix.len() + 2
     }
@@ -246,8 +232,6 @@ mod tests {
             layout.garbage(9, id),
             &b"p:\0g\0\0\0\0\0\0\0\x09\0\0\0\0\0\0\x01\x02\0\0\0\x07"[..]
         );
-        assert_eq!(layout.move_record(7), &b"p:\0m\x07"[..]);
-        assert_eq!(layout.directory_entry(), &b"\0pp:"[..]);
         assert_eq!(layout.parse_expiry(&layout.expiry(9, &head)), Some((9, head)));
         assert_eq!(layout.parse_garbage(&layout.garbage(9, id)), Some(id));
     }

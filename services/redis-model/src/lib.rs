@@ -14,8 +14,8 @@
 //! | `collection`, `chunks` | The elements of a value, in its head or in records of their own |
 //! | `records`, `storage` | A cache with the transaction's writes, over the cluster or over memory |
 //!
-//! `layout` and `value` define the stored format, and `sweeper` deletes what has expired by `clock` or was dropped. `moves`
-//! protects backups and flashbacks while raw records are converted.
+//! `layout` and `value` define the stored format, and `sweeper` deletes what has expired by `clock` or was dropped. [`migrate`]
+//! converts a pool of raw records.
 
 mod chunks;
 mod clock;
@@ -32,7 +32,7 @@ mod glob;
 mod invariants;
 mod item;
 mod layout;
-mod moves;
+pub mod migrate;
 pub mod pubsub;
 mod records;
 mod reply;
@@ -48,7 +48,7 @@ pub use command::{Command, DATABASES, SYSTEM_DB, Spec, commands, lookup};
 pub use commands::fuzz_payload;
 pub use commands::parse_integer;
 pub use context::Watch;
-pub use database::{Database, Executed, Handle, Migration, Options, Stats, Step};
+pub use database::{Database, Executed, Handle, Options, Stats, Step};
 pub use error::Error;
 pub use glob::glob_matches;
 pub use item::{Change, Item};

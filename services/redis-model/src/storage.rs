@@ -8,6 +8,7 @@ pub(crate) mod stalls;
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use client::KeyRange;
 
 use crate::clock::Clock;
 use crate::error::Abort;
@@ -19,7 +20,7 @@ pub(crate) type Pair = (Bytes, Bytes);
 /// Records by key. `None` is a record that does not exist, or is to be deleted.
 pub(crate) type RecordMap = BTreeMap<Bytes, Option<Bytes>>;
 
-/// Transactional records, and the raw records of release 0.2.0.
+/// Transactional records, and the raw records that [`migrate`](crate::migrate) converts.
 pub(crate) trait Storage: Send + Sync {
     /// Begins a transaction. It is optimistic if `locks` is empty. Otherwise it waits for those keys and locks them.
     /// The clock is set afterwards.
@@ -36,16 +37,11 @@ pub(crate) trait Storage: Send + Sync {
     /// Returns true if a restore is known to be replacing this record. Any write would then fail its verification.
     fn is_restoring(&self, key: Bytes) -> Result<bool, Abort>;
 
-    fn raw_get(&self, keys: Vec<Bytes>) -> Result<Vec<Pair>, Abort>;
-
-    /// Returns the first raw records from `start` on whose keys start with `prefix`, like [`Transaction::scan`].
-    fn raw_scan(&self, prefix: &Bytes, start: Bytes, limit: usize) -> Result<(Vec<Pair>, bool), Abort>;
+    /// Returns the first raw records of `range`, like [`Transaction::scan`].
+    fn raw_scan(&self, range: KeyRange, limit: usize) -> Result<(Vec<Pair>, bool), Abort>;
 
     /// Deletes each raw record that still has the given value.
     fn raw_remove(&self, records: Vec<Pair>) -> Result<(), Abort>;
-
-    /// Deletes every raw record whose key starts with `prefix`.
-    fn raw_clear(&self, prefix: &Bytes) -> Result<(), Abort>;
 }
 
 /// A snapshot that can commit writes. Dropping it rolls it back.

@@ -16,13 +16,13 @@ use rand::rngs::SmallRng;
 use rand::{Rng as _, SeedableRng as _};
 
 use self::cursor::Cursor;
+use crate::Error;
 use crate::context::{Abort, Context};
-use crate::database::{Migration, Shared};
+use crate::database::Shared;
 use crate::executor::{Access, JobKey};
 use crate::layout::{Direction, Index, Span, successor};
 use crate::storage::{Pair, RecordMap};
 use crate::value::Value;
-use crate::{Error, Item};
 
 /// The pause after a pass that found nothing more, in milliseconds. It is random, so that proxies take turns.
 const PAUSE_MS: std::ops::Range<u64> = 1000..3000;
@@ -51,7 +51,6 @@ pub(crate) struct Position {
     /// The size of the next page of expired keys, if that is above the minimum.
     page_keys: usize,
     garbage: Cursor,
-    raw: Bytes,
     clock_checked_at: Option<MonoTime>,
     is_skew_logged: bool,
 }
@@ -98,8 +97,7 @@ impl Position {
         let has_dropped = self
             .garbage
             .advance(&shared.layout, Index::Garbage, now_ms, shared.timeout, sweep);
-        let has_raw = self.sweep_raw(shared, now_ms);
-        Ok(has_expired? | has_dropped? | has_raw?)
+        Ok(has_expired? | has_dropped?)
     }
 
     fn check_clock(&mut self, shared: &Shared) -> Result<(), Abort> {
@@ -119,22 +117,6 @@ impl Position {
         }
         self.is_skew_logged = is_skewed;
         Ok(())
-    }
-
-    /// Deletes the expired raw records of one page. They have no index, so the sweeper walks through all of them slowly.
-    fn sweep_raw(&mut self, shared: &Shared, now_ms: u64) -> Result<bool, Abort> {
-        // Without a prefix, a record that looks like an expired item can belong to another application.
-        if !shared.probe_raw()? || shared.layout.prefix().is_empty() {
-            return Ok(false);
-        }
-        let is_due = |key: &Bytes, item: &Item| !item.is_live(now_ms) && !shared.raw.is_ambiguous(key);
-        let (expired, next) = raw_page(shared, self.raw.clone(), is_due)?;
-        if !expired.is_empty() {
-            let deleted = shared.adopt(&expired)?;
-            shared.counters.expired_keys.fetch_add(deleted as u64, Ordering::Relaxed);
-        }
-        self.raw = next.unwrap_or_default();
-        Ok(expired.len() >= PAGE_RECORDS / 4)
     }
 }
 
@@ -198,45 +180,4 @@ fn sweep_dropped(shared: &Shared, span: &mut Span) -> Result<bool, Abort> {
 /// Returns the key at which a forward scan continues after `page`, unless it is complete.
 fn next_key(page: &[Pair], is_complete: bool) -> Option<Bytes> {
     page.last().filter(|_| !is_complete).map(|(last, _)| successor(last))
-}
-
-/// Adopts every raw record that no other pool may own.
-pub(crate) fn migrate(shared: &Shared) -> Result<Migration, Error> {
-    const ATTEMPTS_MAX: usize = 100;
-    if shared.layout.prefix().is_empty() {
-        let reason = "without ferrite-prefix, the pool's raw records cannot be distinguished from those of other applications";
-        return Err(Error::Rejected(reason.into()));
-    }
-    let mut migration = Migration::default();
-    let mut start = shared.probe_raw().map_err(Abort::into_error)?.then(Bytes::new);
-    while let Some(from) = start {
-        let is_own = |key: &Bytes, _: &Item| {
-            let is_ambiguous = shared.raw.is_ambiguous(key);
-            migration.ambiguous += u64::from(is_ambiguous);
-            !is_ambiguous
-        };
-        let (names, next) = raw_page(shared, from, is_own).map_err(Abort::into_error)?;
-        let mut attempts = (0..ATTEMPTS_MAX).map(|_| shared.adopt(&names));
-        let adopted = attempts.find(|outcome| !matches!(outcome, Err(Abort::Conflict(_))));
-        migration.moved += adopted.ok_or(Error::Contended)?.map_err(Abort::into_error)? as u64;
-        start = next;
-    }
-    shared.probe_raw().map_err(Abort::into_error)?;
-    Ok(migration)
-}
-
-/// Reads a page of raw records from the name `start` on. Returns the names of the selected items, and the start of the next page.
-fn raw_page(
-    shared: &Shared,
-    start: Bytes,
-    mut select: impl FnMut(&Bytes, &Item) -> bool,
-) -> Result<(Vec<Bytes>, Option<Bytes>), Abort> {
-    let prefix = shared.layout.prefix();
-    let (records, is_complete) = shared.storage.raw_scan(prefix, shared.layout.raw(&start), PAGE_RECORDS)?;
-    let name = |(key, _): &Pair| Bytes::copy_from_slice(&key[prefix.len()..]);
-    let selected = records
-        .iter()
-        .filter(|(key, record)| Item::decode(record).is_some_and(|item| select(key, &item)));
-    let next = next_key(&records, is_complete).map(|next| next.slice(prefix.len()..));
-    Ok((selected.map(name).collect(), next))
 }

@@ -1,12 +1,12 @@
 //! Tests of whole databases over storage in memory. Two databases on one [`Memory`] stand for two proxies.
 
 mod blocking;
+mod conversion;
 mod keyspace;
 mod manual;
 mod names;
 mod random;
 mod ranks;
-mod raw_records;
 mod rollbacks;
 mod scripts;
 mod space;

@@ -9,7 +9,7 @@ use crate::gaps::Gaps;
 use crate::layout::{FOLD_BYTES, Span, Stamp};
 use crate::storage::Pair;
 
-/// The first byte of a head. Version 1 is the raw record of release 0.2.0.
+/// The first byte of a head. Version 1 is a [raw record](crate::Item::encode).
 const VERSION: u8 = 2;
 
 /// The type of a key.

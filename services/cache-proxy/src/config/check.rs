@@ -245,14 +245,26 @@ impl PoolConfig {
             ("ferrite-prefix", !self.ferrite_prefix.is_empty()),
             ("ferrite-keyspace", !self.ferrite_keyspace.is_empty()),
             ("ferrite-layout", is_raw),
+            ("ferrite-foreign-prefixes", !self.ferrite_foreign_prefixes.is_empty()),
         ] {
             errors.require(!is_set || self.backend == Backend::Ferrite, || {
                 format!("{} requires backend = \"ferrite\"", name(option))
             });
         }
-        errors.require(!is_raw || self.ferrite_keyspace.is_empty(), || {
-            format!("{} requires ferrite-layout = \"auto\"", name("ferrite-keyspace"))
-        });
+        for (option, is_set) in [
+            ("ferrite-keyspace", !self.ferrite_keyspace.is_empty()),
+            ("ferrite-foreign-prefixes", !self.ferrite_foreign_prefixes.is_empty()),
+        ] {
+            errors.require(!is_raw || !is_set, || {
+                format!("{} requires ferrite-layout = \"auto\"", name(option))
+            });
+        }
+        for foreign in &self.ferrite_foreign_prefixes {
+            let (option, own) = (name("ferrite-foreign-prefixes"), &self.ferrite_prefix);
+            errors.require(foreign.starts_with(own), || {
+                format!("{option}: {foreign:?} must start with the pool's ferrite-prefix, {own:?}")
+            });
+        }
         if self.backend == Backend::Ferrite {
             let last = if is_raw { 0 } else { redis_model::DATABASES - 1 };
             errors.within(&name("database"), self.database as usize, 0, last.into());

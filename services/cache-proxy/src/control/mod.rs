@@ -21,6 +21,7 @@ use tokio::task::JoinHandle;
 
 use crate::command::Table;
 use crate::config::{Backend, Config, PoolConfig, Protocol};
+use crate::ferrite;
 use crate::listener::{Address, Listen, Listener};
 use crate::registry::Registry;
 use crate::topology::{Plan, PoolPlan, Topology};
@@ -55,7 +56,7 @@ impl Drop for PoolState {
 
 impl Control {
     /// Publishes the first plan and starts the background tasks. `path` is the configuration file to watch.
-    pub fn start(config: Config, path: Option<PathBuf>, registry: Arc<Registry>) -> anyhow::Result<Arc<Control>> {
+    pub async fn start(config: Config, path: Option<PathBuf>, registry: Arc<Registry>) -> anyhow::Result<Arc<Control>> {
         let control = Arc::new(Control {
             state: Mutex::new(State {
                 config: Config::default(),
@@ -65,7 +66,7 @@ impl Control {
             registry,
             path,
         });
-        control.apply_config(config).context("start")?;
+        control.apply_config(config).await.context("start")?;
         Ok(control)
     }
 
@@ -83,10 +84,11 @@ impl Control {
             .collect()
     }
 
-    /// Applies a validated configuration, either completely or not at all.
-    fn apply_config(self: &Arc<Control>, config: Config) -> anyhow::Result<()> {
+    /// Applies a validated configuration, either completely or not at all. Calls must not overlap.
+    async fn apply_config(self: &Arc<Control>, config: Config) -> anyhow::Result<()> {
+        let mut backends = self.ferrite_backends(&config.pools).await?;
         let mut state = self.state.lock();
-        let plan = |pool: &PoolConfig| make_plan(pool, &config.pools, state.pools.get(&pool.name));
+        let plan = |pool: &PoolConfig| make_plan(pool, backends.remove(&pool.name), state.pools.get(&pool.name));
         let plans = config.pools.iter().map(plan).collect::<anyhow::Result<Vec<_>>>()?;
         let listeners = make_listeners(&config.pools, &state.pools)?;
         state.config = config;
@@ -99,6 +101,28 @@ impl Control {
         Ok(())
     }
 
+    /// Returns the backend of each Ferrite pool by name. Fails if a new or changed one refuses to start.
+    async fn ferrite_backends(&self, pools: &[PoolConfig]) -> anyhow::Result<BTreeMap<String, Arc<ferrite::Backend>>> {
+        let (mut backends, mut new) = (BTreeMap::new(), Vec::new());
+        for pool in pools.iter().filter(|pool| pool.backend == Backend::Ferrite) {
+            let old = self
+                .state
+                .lock()
+                .pools
+                .get(&pool.name)
+                .and_then(|old| old.plan.ferrite.clone());
+            let backend = ferrite::Backend::of(pool, pools, old.as_ref());
+            if !old.is_some_and(|old| Arc::ptr_eq(&old, &backend)) {
+                new.push(Arc::clone(&backend));
+            }
+            backends.insert(pool.name.clone(), backend);
+        }
+        let refusals = futures::future::join_all(new.iter().map(|backend| backend.refusal())).await;
+        let refusals = Vec::from_iter(refusals.into_iter().flatten());
+        anyhow::ensure!(refusals.is_empty(), "{}", refusals.join("\n"));
+        Ok(backends)
+    }
+
     fn spawn_pool_tasks(self: &Arc<Control>, plan: &Arc<PoolPlan>) -> Vec<JoinHandle<()>> {
         let (control, config) = (Arc::clone(self), Arc::clone(&plan.config));
         let mut tasks = Vec::new();
@@ -108,7 +132,7 @@ impl Control {
             Backend::Sentinel => tasks.push(tokio::spawn(sentinel::follow(control, Arc::clone(plan)))),
             Backend::Ferrite => {
                 let backend = plan.ferrite.clone().expect("a Ferrite pool has a backend");
-                tasks.push(tokio::spawn(backend.monitor(config.name.clone())));
+                tasks.push(tokio::spawn(backend.monitor()));
             }
         }
         if matches!(config.backend, Backend::Cluster | Backend::Sentinel) {
@@ -236,8 +260,12 @@ fn make_listeners(pools: &[PoolConfig], old: &BTreeMap<String, PoolState>) -> an
     Ok(listeners)
 }
 
-/// Builds the plan of one of the `pools`, and carries over state from `old`.
-fn make_plan(pool: &PoolConfig, pools: &[PoolConfig], old: Option<&PoolState>) -> anyhow::Result<Arc<PoolPlan>> {
+/// Builds the plan of a pool, and carries over state from `old`.
+fn make_plan(
+    pool: &PoolConfig,
+    ferrite: Option<Arc<ferrite::Backend>>,
+    old: Option<&PoolState>,
+) -> anyhow::Result<Arc<PoolPlan>> {
     let table = match old {
         Some(old) if pool.learn_commands => Arc::clone(&old.plan.table),
         _ => Arc::new(Table::redis()),
@@ -267,8 +295,7 @@ fn make_plan(pool: &PoolConfig, pools: &[PoolConfig], old: Option<&PoolState>) -
             .map_or_else(Arc::default, |old| Arc::clone(&old.plan.backend_info)),
         stale: Arc::new(Notify::new()),
         health: old.map_or_else(Arc::default, |old| Arc::clone(&old.plan.health)),
-        ferrite: (pool.backend == Backend::Ferrite)
-            .then(|| crate::ferrite::Backend::of(pool, pools, old.and_then(|old| old.plan.ferrite.as_ref()))),
+        ferrite,
     };
     Ok(Arc::new(plan))
 }

@@ -22,7 +22,7 @@ pub async fn follow(control: Arc<Control>, mut hangup: Signal) {
     let mut seen = stamp(&path);
     // The file may have changed between being read at startup and the start of the watch.
     if Config::load(&path).is_ok_and(|config| config != control.state.lock().config) {
-        reload_and_log(&control, &path);
+        reload_and_log(&control, &path).await;
     }
     loop {
         let is_signalled = tokio::select! {
@@ -34,12 +34,12 @@ pub async fn follow(control: Arc<Control>, mut hangup: Signal) {
             continue;
         }
         seen = now;
-        reload_and_log(&control, &path);
+        reload_and_log(&control, &path).await;
     }
 }
 
-fn reload_and_log(control: &Arc<Control>, path: &Path) {
-    match control.reload(path) {
+async fn reload_and_log(control: &Arc<Control>, path: &Path) {
+    match control.reload(path).await {
         Ok(()) => tracing::info!(path = %path.display(), "configuration reloaded"),
         Err(errors) => {
             for error in errors {
@@ -57,14 +57,14 @@ fn stamp(path: &Path) -> Option<(SystemTime, u64, u64)> {
 
 impl Control {
     /// Reads and applies the file. Returns all errors.
-    pub fn reload(self: &Arc<Control>, path: &Path) -> Result<(), Vec<String>> {
+    async fn reload(self: &Arc<Control>, path: &Path) -> Result<(), Vec<String>> {
         let config = Config::load(path).map_err(|error| vec![error])?;
         let mut errors = config.validate();
         errors.extend(self.check_fixed_options(&config));
         if !errors.is_empty() {
             return Err(errors);
         }
-        self.apply_config(config).map_err(|error| vec![format!("{error:#}")])
+        self.apply_config(config).await.map_err(|error| vec![format!("{error:#}")])
     }
 
     /// Returns an error for each changed option that is fixed at start.

@@ -1,7 +1,7 @@
 //! A pool's connection to its cluster, which all threads share.
 //!
 //! The first contact finds out what the cluster offers. With API V1 or V2, the pool opens a [`Database`]. API V1TTL has no
-//! transactions, so the pool stores raw records there.
+//! transactions, so the pool stores raw records there. A database does not read raw records, so it opens only if the pool has none.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -16,6 +16,7 @@ use redis_model::{Database, Handle, Options, Stats, script};
 use super::pending::Pending;
 use super::{Error, raw};
 use crate::config::{Layout, PoolConfig};
+use crate::migrate;
 
 /// The pause between two checks of the cluster.
 const PROBE_PAUSE: Duration = Duration::from_secs(1);
@@ -29,7 +30,7 @@ pub(super) struct Settings {
     tls: Option<client::TlsOptions>,
     keyspace: String,
     pub prefix: Bytes,
-    overlapping_prefixes: Vec<Bytes>,
+    foreign_prefixes: Vec<Bytes>,
     layout: Layout,
     pub timeout: Duration,
     pub reply_max: ByteSize,
@@ -37,6 +38,8 @@ pub(super) struct Settings {
 }
 
 pub struct Backend {
+    /// The name of the pool.
+    pool: String,
     pub(super) settings: Settings,
     /// It outlives the backend, because commands from before and after a reload must exclude each other.
     pub(super) raw: Arc<raw::Shared>,
@@ -67,7 +70,7 @@ impl Settings {
             tls: crate::tls::client_options(config),
             keyspace: config.ferrite_keyspace.clone(),
             prefix: config.ferrite_prefix.clone().into(),
-            overlapping_prefixes: overlapping_prefixes(config, pools),
+            foreign_prefixes: migrate::foreign_prefixes(config, pools),
             layout: config.ferrite_layout,
             timeout: config.timeout_request.0,
             reply_max: config.reply_max,
@@ -102,6 +105,7 @@ impl Backend {
         match old {
             Some(old) if old.settings == settings => Arc::clone(old),
             _ => Arc::new(Backend {
+                pool: config.name.clone(),
                 raw: old.map_or_else(Arc::default, |old| Arc::clone(&old.raw)),
                 connection: match settings.layout {
                     Layout::Auto => OnceLock::new(),
@@ -117,8 +121,8 @@ impl Backend {
 
     /// Checks the cluster for ever, and logs each change. It also connects without waiting for a client, so that expired data is
     /// deleted even while the pool is idle.
-    pub async fn monitor(self: Arc<Backend>, pool: String) {
-        let mut prober = Prober::default();
+    pub async fn monitor(self: Arc<Backend>) {
+        let (pool, mut prober) = (&self.pool, Prober::default());
         loop {
             let result = tokio::time::timeout(PROBE_TIMEOUT_MAX, self.probe(&mut prober))
                 .await
@@ -127,6 +131,8 @@ impl Backend {
                 });
             let previous = self.probed.lock().replace(result.clone());
             match (previous, result) {
+                (Some(Err(Error::Unconverted(_))), Err(Error::Unconverted(_))) => {}
+                (_, Err(error @ Error::Unconverted(_))) => tracing::error!(pool, %error, "cannot serve the pool"),
                 (None, Err(error)) => tracing::warn!(pool, %error, "cannot use the Ferrite cluster yet; retrying"),
                 (Some(Ok(())), Err(error)) => tracing::error!(pool, %error, "lost the Ferrite cluster; retrying"),
                 (Some(Err(_)), Ok(())) => tracing::info!(pool, "reached the Ferrite cluster"),
@@ -147,12 +153,28 @@ impl Backend {
         }
     }
 
-    /// Returns the pool's database. It is an error if the pool stores raw records.
-    pub async fn database(&self) -> Result<&Database, Error> {
-        match self.connect().await? {
-            Connection::Database(database, _) => Ok(database),
-            Connection::Raw => Err(raw::unsupported("this operation")),
+    /// Returns why the pool must not start: it has raw records that it would not serve. Returns `None` if the cluster does not
+    /// answer, because the first contact checks again.
+    pub async fn refusal(&self) -> Option<String> {
+        if self.connection.get().is_some() {
+            return None;
         }
+        match tokio::time::timeout(PROBE_TIMEOUT_MAX, self.checked_options()).await {
+            Ok(Err(Error::Unconverted(reason))) => Some(reason),
+            _ => None,
+        }
+    }
+
+    /// Returns the options of the pool's database, or `None` if the cluster has no transactions.
+    pub async fn database_options(&self) -> Result<Option<Options>, Error> {
+        let settings = &self.settings;
+        Ok(self.detect_api().await?.map(|api| Options {
+            endpoints: settings.endpoints.clone(),
+            client: settings.client_options(api),
+            prefix: settings.prefix.clone(),
+            reply_bytes_max: settings.reply_max.as_usize(),
+            scripts: settings.scripts.clone(),
+        }))
     }
 
     /// Returns the counters of the database, once there is one.
@@ -176,13 +198,23 @@ impl Backend {
         matches!(self.connection.get(), Some(Connection::Raw))
     }
 
-    /// Concurrent first calls do not wait for each other, because each would then add a timeout during an outage.
     pub(super) async fn connect(&self) -> Result<&Connection, Error> {
         if let Some(connection) = self.connection.get() {
             return Ok(connection);
         }
-        let api = Box::pin(self.detect_api()).await?;
-        let Some(api) = api else {
+        // The monitor notices when the records are gone, so clients need not search for them too.
+        if let Some(Err(error @ Error::Unconverted(_))) = &*self.probed.lock() {
+            return Err(error.clone());
+        }
+        Box::pin(self.open()).await
+    }
+
+    /// Concurrent first calls do not wait for each other, because each would then add a timeout during an outage.
+    async fn open(&self) -> Result<&Connection, Error> {
+        if let Some(connection) = self.connection.get() {
+            return Ok(connection);
+        }
+        let Some(options) = self.checked_options().await? else {
             return Ok(self.connection.get_or_init(|| {
                 tracing::warn!("the cluster's api-version is v1ttl, which has no transactions; the pool stores only strings");
                 Connection::Raw
@@ -191,23 +223,26 @@ impl Backend {
         if let Some(connection) = self.connection.get() {
             return Ok(connection);
         }
-        let settings = &self.settings;
-        let database = Database::open(Options {
-            endpoints: settings.endpoints.clone(),
-            client: settings.client_options(api),
-            prefix: settings.prefix.clone(),
-            overlapping_prefixes: settings.overlapping_prefixes.clone(),
-            reply_bytes_max: settings.reply_max.as_usize(),
-            scripts: settings.scripts.clone(),
-        });
-        let database = database.map_err(|error| redis_model::Error::Unavailable(error.to_string()))?;
+        let database = Database::open(options).map_err(|error| redis_model::Error::Unavailable(error.to_string()))?;
         let hub = Hub::new(&database);
         Ok(self.connection.get_or_init(|| Connection::Database(database, hub)))
     }
 
+    /// Like [`Backend::database_options`], but fails if the pool has raw records. Only API V1 can have both kinds.
+    async fn checked_options(&self) -> Result<Option<Options>, Error> {
+        let options = self.database_options().await?;
+        if let Some(options) = options.clone().filter(|options| options.client.api == Api::V1) {
+            let finding = redis_model::migrate::check(options, self.settings.foreign_prefixes.clone()).await?;
+            if let Some(reason) = migrate::refusal(&self.pool, finding) {
+                return Err(Error::Unconverted(reason));
+            }
+        }
+        Ok(options)
+    }
+
     /// Only reads. A write would disturb a restore, and would fail on a full cluster, which clients must reach to delete data.
     async fn probe(&self, prober: &mut Prober) -> Result<(), Error> {
-        if let Connection::Database(database, _) = self.connect().await? {
+        if let Connection::Database(database, _) = self.open().await? {
             return Ok(prober.handle.get_or_insert_with(|| database.handle()).probe().await?);
         }
         let settings = &self.settings;
@@ -246,45 +281,5 @@ impl Backend {
             Err(error) if error.abort_kind() == Some(AbortKind::NoTransactions) => Ok(None),
             Err(error) => Err(error.into()),
         }
-    }
-}
-
-/// Returns the prefixes of the other pools in the same cluster whose raw records can have the same keys as those of `own`.
-fn overlapping_prefixes(own: &PoolConfig, pools: &[PoolConfig]) -> Vec<Bytes> {
-    let (prefix, servers) = (&own.ferrite_prefix, own.server_names());
-    let overlaps = |other: &&PoolConfig| {
-        let theirs = &other.ferrite_prefix;
-        let is_shared = |addr: &str| servers.iter().any(|name| name.addr == addr);
-        other.backend == crate::config::Backend::Ferrite
-            && theirs != prefix
-            && (theirs.starts_with(prefix.as_str()) || prefix.starts_with(theirs.as_str()))
-            && other.server_names().iter().any(|name| is_shared(&name.addr))
-    };
-    let others = pools.iter().filter(overlaps);
-    others.map(|other| other.ferrite_prefix.clone().into()).collect()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_nested_prefixes_in_one_cluster_overlap() {
-        let pools = [
-            ("app", "a:1"),
-            ("app", "a:1"),
-            ("app2", "a:1"),
-            ("web", "a:1"),
-            ("app3", "b:1"),
-        ];
-        let pools = pools.map(|(prefix, server)| PoolConfig {
-            backend: crate::config::Backend::Ferrite,
-            servers: vec![server.into()],
-            ferrite_prefix: prefix.into(),
-            ..PoolConfig::default()
-        });
-        assert_eq!(overlapping_prefixes(&pools[0], &pools), ["app2"]);
-        assert_eq!(overlapping_prefixes(&pools[2], &pools), ["app", "app"]);
-        assert!(overlapping_prefixes(&pools[4], &pools).is_empty());
     }
 }

@@ -49,13 +49,16 @@ pub enum Error {
     Cluster(#[from] redis_model::Error),
     #[error("ERR the command was not run because an earlier command on this connection timed out or lost the Ferrite cluster")]
     Skipped,
+    /// The pool has raw records, and must not be served without them. The text says what to do.
+    #[error("ERR {0}")]
+    Unconverted(String),
 }
 
 impl Error {
     /// Returns true if the failure is due to the state of the cluster and not to the command.
     fn is_transient(&self) -> bool {
         match self {
-            Error::Command(_) => false,
+            Error::Command(_) | Error::Unconverted(_) => false,
             Error::Cluster(error) => error.is_transient(),
             Error::Skipped => true,
         }

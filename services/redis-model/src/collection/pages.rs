@@ -7,8 +7,7 @@
 //! A commit rewrites the pages whose ranges it changes. It also samples its tombstones: a sample adds to the *weight* of its page,
 //! or starts a new page. A full directory forgets its lightest page, which costs only time, because the index stays complete.
 //!
-//! Earlier releases ignore pages, and invalidate them when they change the set: 0.4.0 clears [`HAS_PAGES`], and 0.3.0
-//! invalidates the whole rank index.
+//! Pages count only while the head has [`HAS_PAGES`] and a valid rank index.
 
 use bytes::Bytes;
 

@@ -12,8 +12,8 @@
 //! Commands only note their changes, and queries add those to the stored counts. The commit updates each node once. A bucket of
 //! any size is valid, so a set gets its index as one bucket, and each commit splits off a bounded part of it.
 //!
-//! Release 0.3.0 changes a sorted set without updating the index. The head therefore repeats the stamp for which the index is
-//! valid.
+//! The head repeats the stamp for which the index is valid. A set whose index is [stale](crate::migrate) is treated like one without
+//! an index.
 
 use std::collections::BTreeMap;
 
@@ -143,11 +143,10 @@ impl Value {
     /// Applies the transaction's changes to the index, or starts one. `is_new` is true if the transaction wrote all elements.
     pub fn update_ranks(&mut self, cx: &mut Context<'_>, mut changes: RankChanges, is_new: bool) -> Outcome<()> {
         let (root, is_ranked) = (self.root(), self.is_ranked());
-        let budget = match (is_new, !is_ranked && self.has_rank_nodes()) {
-            (true, _) => u64::MAX,
-            // An older proxy writes this set, and is likely to invalidate the work again.
-            (false, true) => 0,
-            (false, false) => changes.len() as u64 + SPLIT_ENTRIES,
+        let budget = if is_new {
+            u64::MAX
+        } else {
+            changes.len() as u64 + SPLIT_ENTRIES
         };
         if self.numbers[IS_UNFINISHED] != 0 {
             changes.insert(Bytes::from_static(AFTER_ALL_SCORES), 0);

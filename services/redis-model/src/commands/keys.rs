@@ -168,7 +168,7 @@ pub fn randomkey(cx: &mut Context<'_>, _args: &[Bytes]) -> Outcome {
     let mut found = Vec::new();
     for mut span in [later, earlier] {
         while found.len() < RANDOM_KEYS && !span.is_empty() {
-            found.extend(cx.list(&[], &mut span, RANDOM_KEYS)?);
+            found.extend(cx.list(&mut span, RANDOM_KEYS)?);
         }
     }
     let chosen = (!found.is_empty()).then(|| found.swap_remove(random.random_range(0..found.len())).name);

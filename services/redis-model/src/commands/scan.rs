@@ -62,7 +62,7 @@ pub fn scan(cx: &mut Context<'_>, args: &[Bytes]) -> Outcome {
     let page = if span.is_empty() {
         Vec::new()
     } else {
-        cx.list(&prefix, &mut span, options.count)?
+        cx.list(&mut span, options.count)?
     };
     let has_type = |kind: Kind| options.kind.is_none_or(|name| is(name, kind.name()));
     let names = page

@@ -18,11 +18,6 @@ impl Context<'_> {
 
     /// Commits, and returns the new stamp of each head that was written, or `None` if the key was deleted.
     pub fn commit(mut self) -> Result<Vec<(Bytes, Option<Stamp>)>, Abort> {
-        let raw = self.slots.iter().filter(|slot| slot.is_checked && slot.raw.is_some());
-        let raw: Vec<Bytes> = raw.map(|slot| slot.name.clone()).collect();
-        if !raw.is_empty() {
-            return Err(Abort::Adopt(raw));
-        }
         self.finish_events()?;
         self.split_strings().map_err(Failure::into_abort)?;
         self.tidy_collections().map_err(Failure::into_abort)?;
@@ -55,7 +50,7 @@ impl Context<'_> {
             } else {
                 slot.indexed.min(expires)
             };
-            invariants::check_written_head(slot.is_checked, slot.raw.is_some(), indexed, expires);
+            invariants::check_written_head(slot.is_checked, indexed, expires);
             if indexed != slot.indexed {
                 writes.extend((slot.indexed != 0).then(|| (layout.expiry(slot.indexed, &head), None)));
                 writes.extend((indexed != 0).then(|| (layout.expiry(indexed, &head), Some(Bytes::new()))));

@@ -5,7 +5,7 @@
 
 use bytes::Bytes;
 
-use super::{Abort, Context, Outcome};
+use super::{Context, Outcome};
 use crate::layout::Stamp;
 use crate::value::{Kind, Value};
 
@@ -23,9 +23,6 @@ pub struct Watch {
 impl Context<'_> {
     pub fn watch(&mut self, name: &Bytes) -> Outcome<Watch> {
         let index = self.slot(name)?;
-        if self.slots[index].raw.is_some() {
-            return Err(Abort::Adopt(vec![name.clone()]).into());
-        }
         let current = self.slots[index]
             .value
             .as_ref()

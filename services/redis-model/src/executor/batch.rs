@@ -77,10 +77,6 @@ impl Group<'_> {
         while !self.jobs.is_empty() {
             let abort = match self.attempt(report) {
                 Ok(()) => break,
-                Err(Abort::Adopt(names)) => match self.shared.adopt(&names) {
-                    Ok(_) => continue,
-                    Err(abort) => abort,
-                },
                 Err(abort) => abort,
             };
             match abort {

@@ -90,10 +90,6 @@ impl Clients {
         Ok(())
     }
 
-    pub async fn raw_get(&self, key: Bytes) -> Result<Option<Bytes>, Abort> {
-        Ok(self.raw().await?.get(key).await?)
-    }
-
     async fn txn(&self) -> Result<&TxnClient, client::Error> {
         let connect = || Box::pin(TxnClient::connect(&self.endpoints, self.options.clone()));
         self.txn.get_or_try_init(connect).await
@@ -197,18 +193,7 @@ impl Storage for Cluster {
         self.run(async { self.clients.txn().await?.is_restoring(key).await })
     }
 
-    fn raw_get(&self, keys: Vec<Bytes>) -> Result<Vec<Pair>, Abort> {
-        self.run(async {
-            let client = self.clients.raw().await?;
-            get_in_parts(&keys, async |keys| client.batch_get(keys).await).await
-        })
-    }
-
-    fn raw_scan(&self, prefix: &Bytes, start: Bytes, limit: usize) -> Result<(Vec<Pair>, bool), Abort> {
-        let range = KeyRange {
-            start,
-            ..KeyRange::prefix(prefix.clone())
-        };
+    fn raw_scan(&self, range: KeyRange, limit: usize) -> Result<(Vec<Pair>, bool), Abort> {
         let options = ScanOptions {
             limit,
             ..ScanOptions::default()
@@ -220,22 +205,17 @@ impl Storage for Cluster {
         self.run(async {
             let client = self.clients.raw().await?;
             let remove = |(key, value): Pair| async move {
-                match client.compare_and_swap(key.clone(), Some(value.clone()), None).await {
-                    // TiKV cannot delete conditionally. An empty value is not an item, and so counts as missing.
-                    Err(client::Error::Refused { .. }) => client.compare_and_swap(key, Some(value), Some(Bytes::new())).await,
-                    swap => swap,
+                match client.compare_and_swap(key.clone(), Some(value), None).await {
+                    // TiKV cannot delete conditionally.
+                    Err(client::Error::Refused { .. }) => client.delete(key).await,
+                    swap => swap.map(drop),
                 }
-                .map(drop)
             };
             stream::iter(records)
                 .map(Ok)
                 .try_for_each_concurrent(RAW_REMOVALS_MAX, remove)
                 .await
         })
-    }
-
-    fn raw_clear(&self, prefix: &Bytes) -> Result<(), Abort> {
-        self.run(async { self.clients.raw().await?.delete_range(KeyRange::prefix(prefix.clone())).await })
     }
 }
 

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use base::{MonoTime, WallTime};
 use bytes::Bytes;
+use client::KeyRange;
 use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use super::{Pair, RecordMap, Storage, Transaction, stalls};
@@ -23,6 +24,12 @@ pub(crate) struct State {
     /// The versions of each record with their commit timestamps, oldest first.
     pub records: BTreeMap<Bytes, Vec<(u64, Option<Bytes>)>>,
     pub raw: BTreeMap<Bytes, Bytes>,
+    /// Deletions of raw records fail after this many.
+    pub raw_removals_left: Option<usize>,
+    /// This raw record is written just before the next deletion of raw records.
+    pub late_raw_write: Option<Pair>,
+    /// The next commit with writes succeeds, but is not applied.
+    pub loses_commit: bool,
     locked: BTreeSet<Bytes>,
     /// The number of records and tombstones that reads have passed.
     pub records_visited: u64,
@@ -118,15 +125,9 @@ impl Storage for Memory {
         Ok(self.state().is_restoring)
     }
 
-    fn raw_get(&self, keys: Vec<Bytes>) -> Result<Vec<Pair>, Abort> {
+    fn raw_scan(&self, range: KeyRange, limit: usize) -> Result<(Vec<Pair>, bool), Abort> {
         let state = self.state();
-        let found = |key: Bytes| state.raw.get(&key).map(|value| (key, value.clone()));
-        Ok(keys.into_iter().filter_map(found).collect())
-    }
-
-    fn raw_scan(&self, prefix: &Bytes, start: Bytes, limit: usize) -> Result<(Vec<Pair>, bool), Abort> {
-        let state = self.state();
-        let records = state.raw.range(start..).take_while(|(key, _)| key.starts_with(prefix));
+        let records = state.raw.iter().filter(|(key, _)| range.contains(key));
         let pairs: Vec<Pair> = records.take(limit).map(|(key, value)| (key.clone(), value.clone())).collect();
         let is_complete = pairs.len() < limit;
         Ok((pairs, is_complete))
@@ -134,16 +135,16 @@ impl Storage for Memory {
 
     fn raw_remove(&self, records: Vec<Pair>) -> Result<(), Abort> {
         let mut state = self.state();
+        let late = state.late_raw_write.take();
+        state.raw.extend(late);
         for (key, value) in records {
+            if let Some(left) = &mut state.raw_removals_left {
+                *left = left.checked_sub(1).ok_or(Error::Unavailable("timed out".into()))?;
+            }
             if state.raw.get(&key) == Some(&value) {
                 state.raw.remove(&key);
             }
         }
-        Ok(())
-    }
-
-    fn raw_clear(&self, prefix: &Bytes) -> Result<(), Abort> {
-        self.state().raw.retain(|key, _| !key.starts_with(prefix));
         Ok(())
     }
 }
@@ -218,7 +219,7 @@ impl Transaction for MemoryTransaction {
             return Err(Error::Unavailable("the disk is full".into()).into());
         }
         let error = state.commit_error.take();
-        if matches!(error, None | Some(Error::Undetermined)) {
+        if matches!(error, None | Some(Error::Undetermined)) && !std::mem::take(&mut state.loses_commit) {
             state.clock += 1;
             state.records_written += writes.len() as u64;
             let commit_ts = state.clock;

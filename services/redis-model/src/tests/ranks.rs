@@ -82,7 +82,7 @@ impl Expected {
     }
 }
 
-/// Runs a write as release 0.3.0 does, which keeps the numbers in the head and the nodes as they are.
+/// Runs a write as release 0.3.0 did, which kept the numbers in the head and the nodes as they were.
 async fn write_without_index(memory: &Memory, proxy: &Handle, line: &str) {
     let (layout, before) = (Layout::new(PREFIX.into()), memory.state().records.clone());
     proxy.run(line).await;
@@ -130,7 +130,7 @@ async fn ranks_stay_exact_while_a_set_grows_changes_and_shrinks() {
 }
 
 #[tokio::test]
-async fn a_set_that_an_older_proxy_wrote_has_exact_ranks_and_gets_an_index() {
+async fn a_set_with_a_stale_index_has_exact_ranks_and_gets_a_new_one() {
     let (memory, mut expected, mut random) = (Memory::default(), Expected::default(), SmallRng::seed_from_u64(2));
     let proxy = open_quiet(&memory);
     for members in [0..6000, 6000..6100] {

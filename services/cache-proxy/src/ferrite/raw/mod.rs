@@ -1,5 +1,5 @@
-//! Strings as raw records, one for each key. This is the layout of releases 0.1 and 0.2. A pool uses it on a cluster without
-//! transactions, and with `ferrite-layout = "raw"` while proxies of those releases share its data.
+//! Strings as raw records, one for each key. A pool uses this layout on a cluster without transactions, and with
+//! `ferrite-layout = "raw"`.
 //!
 //! A read-modify-write is a compare-and-swap. Concurrent updates of one key within this process share one compare-and-swap
 //! (`keys`), so only separate proxies can conflict and retry.

@@ -2,6 +2,7 @@
 
 mod clients;
 mod consistency;
+mod conversion;
 mod differential;
 #[allow(dead_code, unused_imports)] // The data model's own tests use the rest.
 #[path = "../../../../redis-model/tests/model/differential/mod.rs"]
