@@ -71,7 +71,7 @@ pub async fn admit(cache: &Cache, scope: Scope<'_>, result: &mut ActionResult) -
 /// Outputs are copied from the tiers now. Bazel may download them much later, and fails the build if a tier is down by then.
 /// Only outputs that the local store cannot take count as present while they are just in a tier.
 pub async fn prepare_hit(cache: &Cache, scope: Scope<'_>, result: &mut ActionResult) -> Result<bool, Error> {
-    // Version 0.1.0 stored results unchecked, and so do large or compressed HTTP uploads.
+    // Large or compressed HTTP uploads store results unchecked.
     if let Err(error) = admit(cache, scope, result).await {
         error.log();
         return Ok(false);

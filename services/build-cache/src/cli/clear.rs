@@ -109,7 +109,7 @@ impl ClearArgs {
                 "{message}: set FERRITE_BUILD_CACHE_TOKEN or pass --user, for an entry of access.users that has the admin role"
             ),
             StatusCode::NOT_FOUND => {
-                bail!("the server has no such operation: check --url, and that it is version 0.3.0 or later")
+                bail!("the server has no such operation: check --url")
             }
             _ => bail!("{status}: {message}"),
         }

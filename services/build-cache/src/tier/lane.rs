@@ -118,7 +118,7 @@ pub(super) struct Lane {
     tier: Arc<dyn Tier>,
     limits: Limits,
     threads: Threads,
-    /// The lane whose purges also stop the sends of this one. A server of release 0.4.0 records them only there.
+    /// The lane whose purges also stop the sends of this one. A purge that did not reach this tier is recorded only there.
     cluster: Option<Arc<Lane>>,
     store: Store,
     fetches: Arc<Semaphore>,

@@ -350,7 +350,7 @@ impl Tiers {
             tiers.push((tier, config.upstream.limits()));
         }
         if let Some(log) = &purge_log {
-            // This precedes the senders, because release 0.4.0 recorded no purges in an object store.
+            // This precedes the senders, so that they find the purged blobs gone.
             let _retried_later = tokio::time::timeout(ANSWER_MAX, log.catch_up(&Tiers::default())).await;
         }
         let mut lanes: Vec<Arc<Lane>> = Vec::new();

@@ -3,7 +3,7 @@
 //! The log has one record for each blob that enters the queue and one for each that leaves it. It is read at startup and
 //! rewritten when most records are obsolete. It is not fsynced: a blob lost in a power failure is sent when it is uploaded again.
 //!
-//! A blob's [`Terms`] are a record of their own, just before the blob's. Release 0.3.0 reads it as the removal of an unknown key.
+//! A blob's [`Terms`] are a record of their own, just before the blob's.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fs::{self, File};

@@ -209,19 +209,14 @@ impl Lane {
         outcome
     }
 
-    /// Writes a blob unless it is purged. A concurrent purge either removes it afterwards, or is seen by the second check.
+    /// Writes a blob unless it is purged. A concurrent purge is recorded in the tier, which then does not serve the blob.
     async fn put(&self, id: Id<'_>, terms: Terms, head: Head, body: Body) -> Result<(), Error> {
         if self.is_purged(id, terms).await {
             return Err(Error::Purged);
         }
         // A tier's own timeouts do not cover the wait for its threads.
         self.with_timeout(0, async { Ok(()) }).await?;
-        self.threads.run(self.tier.put(id, terms, head, body)).await?;
-        if self.is_purged(id, terms).await {
-            self.with_timeout(0, self.tier.remove(id)).await?;
-            return Err(Error::Purged);
-        }
-        Ok(())
+        self.threads.run(self.tier.put(id, terms, head, body)).await
     }
 }
 
