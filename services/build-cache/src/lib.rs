@@ -25,6 +25,7 @@ pub mod fuzz;
 pub mod http;
 mod lanes;
 pub mod metrics;
+mod migrate;
 pub mod name;
 mod parts;
 mod purge;

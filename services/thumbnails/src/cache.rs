@@ -55,7 +55,7 @@ pub struct Head {
     /// When the source was downloaded, if it has been revalidated since.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fetched_ms: Option<u64>,
-    /// The identity of the source ([`Identities`]). Results of releases up to 0.3.0 have none.
+    /// The identity of the source ([`Identities`]). It can be empty.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub identity: String,
     /// The source lacked its end, and may be complete soon.

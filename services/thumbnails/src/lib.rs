@@ -30,6 +30,7 @@ pub mod header;
 pub mod iptc;
 pub mod limits;
 pub mod metrics;
+mod migrate;
 pub mod ops;
 pub mod picture;
 pub mod pipeline;

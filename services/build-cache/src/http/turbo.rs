@@ -1,8 +1,7 @@
 //! Turborepo's status, event and query endpoints, and the format in which its artifacts are stored.
 //!
 //! An artifact is useless without the signature in its headers, and fails verification with that of another upload. Both are
-//! therefore one blob: the length of the headers (4 bytes, little-endian), the headers as JSON, and the artifact. Releases up to
-//! 0.3.0 stored two blobs under other keys, which are still read.
+//! therefore one blob: the length of the headers (4 bytes, little-endian), the headers as JSON, and the artifact.
 
 use ::http::{HeaderMap, HeaderName, HeaderValue, Method, Response, StatusCode, header};
 use blob_store::{Content, Key};
@@ -14,6 +13,7 @@ use super::{Call, Service, json as json_response, status};
 use crate::body::Body;
 use crate::cache::{Cache, Download};
 use crate::error::Error;
+use crate::migrate;
 use crate::name::{Target, TargetKind, team, turbo_key};
 use crate::tier::Id;
 
@@ -27,12 +27,12 @@ const STORED_HEADERS: [HeaderName; 4] = [
 /// The maximum body size of a query or an event report.
 const BODY_MAX: usize = 1 << 20;
 /// The maximum size of the stored headers. The router's limit on a request's headers keeps them below it.
-const STORED_HEADERS_MAX: usize = 64 << 10;
+pub(crate) const STORED_HEADERS_MAX: usize = 64 << 10;
 /// The size of the field that holds the length of the headers.
 const LEN: usize = 4;
 
 /// An open entry, with the headers to return.
-pub(super) struct Artifact {
+pub(crate) struct Artifact {
     pub blob: Download,
     /// Where the client's bytes start in the blob.
     pub offset: u64,
@@ -41,7 +41,7 @@ pub(super) struct Artifact {
 
 impl Artifact {
     /// Returns an entry whose blob holds only the client's bytes.
-    pub(super) fn whole(blob: Download, headers: HeaderMap) -> Artifact {
+    pub(crate) fn whole(blob: Download, headers: HeaderMap) -> Artifact {
         Artifact {
             blob,
             offset: 0,
@@ -109,7 +109,7 @@ pub(super) fn bundle_key(artifact: Key) -> Key {
 
 /// Returns all keys that may hold a part of an artifact.
 pub(crate) fn stored_keys(artifact: Key) -> [Key; 3] {
-    [bundle_key(artifact), artifact, headers_key(artifact)]
+    [bundle_key(artifact), artifact, migrate::headers_key(artifact)]
 }
 
 /// Returns the bytes that precede an artifact that is uploaded with these headers.
@@ -128,7 +128,7 @@ pub(super) fn prefix(headers: &HeaderMap) -> Vec<u8> {
 pub(super) async fn open(cache: &Cache, id: Id<'_>) -> Result<Option<Artifact>, Error> {
     let key = bundle_key(id.key);
     let Some(mut blob) = cache.open(Id { key, ..id }).await? else {
-        return open_separate(cache, id).await;
+        return migrate::open_artifact(cache, id).await;
     };
     let start = blob.read_start(LEN).await?;
     let len = start.first_chunk::<LEN>().map(|len| u32::from_le_bytes(*len) as usize);
@@ -143,19 +143,7 @@ pub(super) async fn open(cache: &Cache, id: Id<'_>) -> Result<Option<Artifact>, 
     }))
 }
 
-/// Opens an artifact whose headers are a blob of their own. It is a miss if either is gone.
-async fn open_separate(cache: &Cache, id: Id<'_>) -> Result<Option<Artifact>, Error> {
-    let key = headers_key(id.key);
-    let Some(stored) = cache.read(Id { key, ..id }, STORED_HEADERS_MAX as u64).await? else {
-        return Ok(None);
-    };
-    Ok(cache
-        .open(id)
-        .await?
-        .map(|blob| Artifact::whole(blob, decode_headers(&stored))))
-}
-
-fn decode_headers(bytes: &[u8]) -> HeaderMap {
+pub(crate) fn decode_headers(bytes: &[u8]) -> HeaderMap {
     let stored: Map<String, Value> = serde_json::from_slice(bytes).unwrap_or_default();
     let mut headers = HeaderMap::new();
     for name in &STORED_HEADERS {
@@ -181,10 +169,6 @@ pub(super) fn preflight() -> Response<Body> {
         ),
     ]);
     response
-}
-
-fn headers_key(artifact: Key) -> Key {
-    Key::named(&["turbo-headers", &artifact.to_string()])
 }
 
 fn info(len: u64, headers: &HeaderMap) -> Value {

@@ -52,7 +52,7 @@ impl Disk {
         let entry = decode(self.read(key).await?.into())?;
         let traces = trace_keys(names);
         self.write(move |disk| {
-            // The results of release 0.4.0 have no traces.
+            // A trace can be missing although its source has results.
             traces
                 .into_iter()
                 .try_for_each(|trace| disk.store.renew(&trace)?.map_or_else(|| disk.put_trace(trace), |_| Ok(())))

@@ -68,7 +68,7 @@ impl Purges {
             let (source, time) = record.split_first_chunk().expect("a record starts with a name");
             let time = u64::from_le_bytes(time.try_into().expect("eight bytes are left"));
             if time > TIME_MS_MAX {
-                // After a failed write, release 0.4.0 appended records at the wrong offsets.
+                // The records from here on cannot be trusted, so any source may have been purged.
                 tracing::warn!(path = %path.display(), "the list of purges is damaged; all cached results are rendered again");
                 state.apply(ALL, base::WallTime::now().0);
                 file.write_all_at(&encode(&ALL, state.all), len)?;
@@ -177,7 +177,7 @@ mod tests {
         must_save(&purges, "b", 7);
         assert_eq!(Purges::open(&path).expect("opens").time("b"), 7);
 
-        // Release 0.4.0 appended to it.
+        // A record that follows the half one is at a wrong offset.
         std::fs::write(&path, [&name("a")[..], &encode(&name("b"), 7)].concat()).expect("writes");
         let [first, second] = [(); 2].map(|()| Purges::open(&path).expect("opens").time("b"));
         assert!(first > 7 && second == first, "{first}, {second}");

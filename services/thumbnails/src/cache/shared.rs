@@ -56,7 +56,7 @@ impl Shared {
         })
     }
 
-    /// Returns the prefix of the results of all sources with this URL, including those of releases without identities.
+    /// Returns the prefix of the results of all sources with this URL, with any identity or none.
     fn url_prefix(&self, source: &str) -> Vec<u8> {
         [self.prefix.as_bytes(), &Key::sha256(source.as_bytes()).0[..16]].concat()
     }
