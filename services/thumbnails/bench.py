@@ -8,8 +8,7 @@ engine's own process, from /proc, so that load of others spoils it less than tim
 rounds. References are full decodes scaled by Pillow's Lanczos; SSIM is of luma over windows of 8 by 8. Each engine makes its results with one
 thread, 4:2:0 colour and, where it has them, its fast settings (oximg: sRGB, no margin, baseline JPEG).
 
-Arguments are the parts to run: images, sources, gifs, load, soak, allocators; none: all but the last. The last is a soak of each of two builds, ours and that
-in MIMALLOC_BIN, which `cargo xtask` makes."""
+Arguments are the parts to run: images, sources, gifs, load, soak; none: all."""
 import glob, http.client, io, math, os, re, shutil, socket, statistics, subprocess, sys, tempfile, threading, time, urllib.request
 
 import numpy
@@ -286,13 +285,6 @@ def must_soak(folder):
     goal("rss_soak", f"{growth:.2f}", "<= 1.20", growth <= 1.2)
 
 
-def allocators(folder):
-    """The soak with either allocator, in turns."""
-    for _ in range(2):
-        for name, binary in (("jemalloc", BINARY), ("mimalloc", os.environ["MIMALLOC_BIN"])):
-            soak(folder, binary, name)
-
-
 def has_sharp() -> bool:
     return subprocess.run(["node", "-e", "require('sharp')"], cwd=SHARP_DIR, stderr=subprocess.DEVNULL).returncode == 0
 
@@ -466,8 +458,6 @@ def main():
             load(folder)
         if "soak" in PARTS:
             must_soak(folder)
-        if "allocators" in PARTS:
-            allocators(folder)
     finally:
         shutil.rmtree(folder)
 
