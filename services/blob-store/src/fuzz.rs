@@ -159,7 +159,7 @@ fn run_input(input: &[u8], target: fn(&[u8])) {
     impl Drop for PrintOnPanic<'_> {
         fn drop(&mut self) {
             if std::thread::panicking() {
-                let hex: String = self.0.iter().map(|byte| format!("{byte:02x}")).collect();
+                let hex = hex::encode(self.0);
                 eprintln!("input: {hex}\nas text: {:?}", String::from_utf8_lossy(self.0));
             }
         }

@@ -36,14 +36,9 @@ impl Key {
 
     /// Parses 64 lowercase hexadecimal digits, which is what all clients send.
     pub fn from_hex(text: &str) -> Option<Key> {
-        let digits: &[u8; 64] = text.as_bytes().try_into().ok()?;
-        let (mut key, mut seen) = ([0; 32], 0);
-        for (byte, pair) in key.iter_mut().zip(digits.chunks_exact(2)) {
-            let [high, low] = [pair[0], pair[1]].map(|digit| NIBBLES[usize::from(digit)]);
-            seen |= high | low;
-            *byte = high << 4 | low & 15;
-        }
-        (seen < 16).then_some(Key(key))
+        let mut key = [0; 32];
+        hex::decode_to_slice(text, &mut key).ok()?;
+        (!text.bytes().any(|digit| digit.is_ascii_uppercase())).then_some(Key(key))
     }
 
     /// Returns the SHA-256 of `bytes`.
@@ -61,26 +56,12 @@ impl Key {
     }
 }
 
-/// The value of each byte as a hexadecimal digit, or 0xff. The digits of a hash are random, so branching on them is mispredicted
-/// half the time, which costs 2% of a small GET.
-const NIBBLES: [u8; 256] = {
-    let (mut nibbles, mut value) = ([0xff; 256], 0);
-    while value < 16 {
-        nibbles[b"0123456789abcdef"[value as usize] as usize] = value;
-        value += 1;
-    }
-    nibbles
-};
-
 impl fmt::Display for Key {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         // Each read of a large blob formats its file name. Formatting byte by byte costs 2.5% of sending 1 MiB.
-        let digit = |nibble: u8| b"0123456789abcdef"[usize::from(nibble)];
-        let mut hex = [0; 64];
-        for (pair, byte) in hex.chunks_exact_mut(2).zip(self.0) {
-            pair.copy_from_slice(&[digit(byte >> 4), digit(byte & 15)]);
-        }
-        f.write_str(std::str::from_utf8(&hex).expect("digits are ASCII"))
+        let mut digits = [0; 64];
+        hex::encode_to_slice(self.0, &mut digits).expect("each byte has two digits");
+        f.write_str(std::str::from_utf8(&digits).expect("digits are ASCII"))
     }
 }
 

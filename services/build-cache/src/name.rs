@@ -141,22 +141,14 @@ fn decode_path(path: &str) -> Option<Cow<'_, str>> {
 
 /// Decodes `%XX` escapes. Returns `None` if one is invalid.
 pub(crate) fn percent_decode(text: &str) -> Option<Vec<u8>> {
-    let mut bytes = Vec::with_capacity(text.len());
-    let mut rest = text.as_bytes();
-    while let [first, tail @ ..] = rest {
-        rest = tail;
-        if *first != b'%' {
-            bytes.push(*first);
-            continue;
-        }
-        let digits = std::str::from_utf8(tail.get(..2)?).ok()?;
-        if !digits.bytes().all(|digit| digit.is_ascii_hexdigit()) {
-            return None;
-        }
-        bytes.push(u8::from_str_radix(digits, 16).ok()?);
-        rest = &tail[2..];
-    }
-    Some(bytes)
+    // The library would pass an invalid escape through.
+    let starts_with_digits = |rest: &str| {
+        rest.as_bytes()
+            .get(..2)
+            .is_some_and(|digits| digits.iter().all(u8::is_ascii_hexdigit))
+    };
+    let is_valid = text.split('%').skip(1).all(starts_with_digits);
+    is_valid.then(|| percent_encoding::percent_decode_str(text).collect())
 }
 
 /// Parses `[instance/]ac/<64 hex>` and `[instance/]cas/<64 hex>`.
@@ -269,6 +261,14 @@ pub(crate) fn named_team(query: &str) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_invalid_escape_is_not_decoded() {
+        assert_eq!(percent_decode("a%20%2f%25+é%ff").as_deref(), Some(&b"a /%+\xc3\xa9\xff"[..]));
+        for text in ["%", "a%2", "%%20", "%2%30", "%g0", "%+1", "%é", "%20%"] {
+            assert_eq!(percent_decode(text), None, "{text}");
+        }
+    }
 
     const HEX: &str = "e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855";
 

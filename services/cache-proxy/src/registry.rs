@@ -78,7 +78,7 @@ impl Default for Process {
         let bytes: [u8; 20] = rand::rngs::SmallRng::from_os_rng().random();
         Process {
             started: MonoTime::now(),
-            run_id: bytes.iter().map(|byte| format!("{byte:02x}")).collect(),
+            run_id: hex::encode(bytes),
         }
     }
 }

@@ -40,8 +40,7 @@ impl Secret {
         OsRng
             .try_fill_bytes(&mut salt)
             .map_err(|error| format!("cannot generate a salt: {error}"))?;
-        let salt: String = salt.iter().map(|byte| format!("{byte:02x}")).collect();
-        Ok(Secret::new(password.as_bytes(), &salt))
+        Ok(Secret::new(password.as_bytes(), &hex::encode(salt)))
     }
 
     /// Hashes `password` with `salt`, which consists of hexadecimal digits.
@@ -55,14 +54,11 @@ impl Secret {
     /// Parses `sha256:SALT:DIGEST`.
     pub fn parse(text: &str) -> Option<Secret> {
         let (salt, digest) = text.strip_prefix("sha256:")?.split_once(':')?;
-        let is_hex = |text: &str| text.bytes().all(|byte| byte.is_ascii_hexdigit());
-        if digest.len() != 64 || salt.is_empty() || !is_hex(salt) || !is_hex(digest) {
+        if salt.is_empty() || !salt.bytes().all(|byte| byte.is_ascii_hexdigit()) {
             return None;
         }
         let mut bytes = [0u8; 32];
-        for (at, byte) in bytes.iter_mut().enumerate() {
-            *byte = u8::from_str_radix(digest.get(2 * at..2 * at + 2)?, 16).ok()?;
-        }
+        hex::decode_to_slice(digest, &mut bytes).ok()?;
         Some(Secret {
             salt: salt.into(),
             digest: bytes,
@@ -77,8 +73,7 @@ impl Secret {
 
 impl std::fmt::Display for Secret {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "sha256:{}:", self.salt)?;
-        self.digest.iter().try_for_each(|byte| write!(f, "{byte:02x}"))
+        write!(f, "sha256:{}:{}", self.salt, hex::encode(self.digest))
     }
 }
 

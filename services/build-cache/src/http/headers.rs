@@ -1,18 +1,17 @@
 //! Parsers for `Range` and `Accept-Encoding`.
 
 use ::http::HeaderValue;
+use http_range_header::{RangeInvalid, RangeUnsatisfiableError, parse_range_header};
 
 /// Parses a range of a blob of `len` bytes into `[start, end)`. Returns `None` if the value is not a single range and must be
 /// ignored, and `Err` if the range is unsatisfiable.
 pub(crate) fn range(value: &[u8], len: u64) -> Option<Result<(u64, u64), ()>> {
-    let text = std::str::from_utf8(value).ok()?.strip_prefix("bytes=")?;
-    let (first, last) = text.split_once('-')?;
-    let (start, end) = match (first, last) {
-        ("", count) => (len.saturating_sub(count.parse().ok()?), len),
-        (first, "") => (first.parse().ok()?, len),
-        (first, last) => (first.parse().ok()?, last.parse::<u64>().ok()?.checked_add(1)?.min(len)),
+    let ranges = match parse_range_header(std::str::from_utf8(value).ok()?) {
+        Err(RangeUnsatisfiableError::Invalid(RangeInvalid::Reversed)) => return Some(Err(())),
+        parsed => parsed.ok().filter(|ranges| ranges.len() == 1)?,
     };
-    Some(if start < end { Ok((start, end)) } else { Err(()) })
+    let range = ranges.validate(len).ok().and_then(|mut ranges| ranges.pop());
+    Some(range.map(|range| (*range.start(), range.end() + 1)).ok_or(()))
 }
 
 /// Returns true if zstd is listed without `q=0`.
@@ -41,11 +40,12 @@ mod tests {
             ("bytes=-0", Some(Err(()))),
             ("bytes=0-1,3-4", None),
             ("bytes=a-", None),
-            ("bytes=0-18446744073709551615", None),
+            ("bytes=0-18446744073709551615", Some(Ok((0, 10)))),
             ("lines=1-2", None),
         ] {
             assert_eq!(range(value.as_bytes(), 10), expected, "{value}");
         }
+        assert_eq!([range(b"bytes=0-", 0), range(b"bytes=-1", 0)], [Some(Err(())); 2]);
     }
 
     #[test]

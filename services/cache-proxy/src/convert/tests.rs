@@ -71,7 +71,12 @@ fn ipv6_servers_keep_their_place_on_the_ring() {
 
 #[test]
 fn quoted_passwords_are_read_whole() {
-    for (yaml, password) in [(r#""a #\"b" # c"#, "a #\"b"), ("'it''s #1'", "it's #1"), ("a#b: # c", "a#b:")] {
+    for (yaml, password) in [
+        (r#""a #\"b" # c"#, "a #\"b"),
+        ("'it''s #1'", "it's #1"),
+        ("a#b:c # d", "a#b:c"),
+        (r#""a\tb""#, "a\tb"),
+    ] {
         let pool = converted(&format!("redis: true\nredis_auth: {yaml}\n{SERVERS}"));
         assert_eq!((pool.server_password.as_str(), pool.users.len()), (password, 1));
     }
@@ -81,6 +86,12 @@ fn quoted_passwords_are_read_whole() {
 fn indentation_and_line_ends_do_not_matter() {
     let text = convert("\u{feff}---\r\n  a: # pool\r\n    listen: localhost:1\r\n    servers:\r\n    - a:1:1\r\n");
     assert_eq!(valid_pools(&text.expect("converts"))[0].servers, ["a:1:1"]);
+}
+
+#[test]
+fn inline_maps_and_lists_on_several_lines_are_read() {
+    let text = convert("a: {listen: 'localhost:1', servers: [a:1:1,\n  b:1:1]}\n");
+    assert_eq!(valid_pools(&text.expect("converts"))[0].servers, ["a:1:1", "b:1:1"]);
 }
 
 #[test]
@@ -101,9 +112,14 @@ fn what_would_behave_differently_is_rejected_with_the_reason() {
         ("redis_master: a", "line 3: redis_master: not a setting"),
         ("reuseport: true", "line 3: reuseport: two processes"),
         ("listen: 127.0.0.1:2", "line 3: duplicate key"),
-        ("hash: *shared", "line 3: YAML anchors"),
-        ("hash_tag: \"{}", "line 3: the closing quote"),
-        ("- a:1:1", "line 3: a list item"),
+        ("hash: &shared md5", "line 3: YAML anchors"),
+        ("redis_auth: !secret", "line 3: YAML anchors"),
+        ("hash: *shared", "line 3: while parsing node, found unknown anchor"),
+        ("hash_tag: \"{}", "line 3: "),
+        ("hash_tag: {}", "line 3: hash_tag: expected a single value or a list"),
+        ("hash_tag:", "line 3: hash_tag: expected a single value"),
+        ("redis_auth: a: b", "line 3: mapping values are not allowed"),
+        ("- a:1:1", "line 3: "),
         ("redis_auth: secret", "redis_auth requires redis: true"),
         ("redis: true\nredis_auth: secret\nredis_db: 3", "twemproxy ignores redis_db"),
         ("server_connections: 100", "connections = 100"),
@@ -115,7 +131,8 @@ fn what_would_behave_differently_is_rejected_with_the_reason() {
         ("[/a.sock:1]\nredis: true\nredis_db: 3", "twemproxy ignores redis_db"),
         ("[a:1]", "expected HOST:PORT:WEIGHT"),
         ("[a:1:1 x, b:1:1 x]", "two servers"),
-        ("[a:1:1", "on one line"),
+        ("[a:1:1", "expected ',' or ']'"),
+        ("[a: 1]", "line 3: servers: expected a single value in each item"),
     ] {
         let error = convert_pool(&format!("servers: {servers}")).expect_err(servers);
         assert!(error.contains(reason), "{servers}: {error}");

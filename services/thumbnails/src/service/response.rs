@@ -225,20 +225,14 @@ fn body(builder: Builder, entry: &Entry, context: &Context<'_>, bytes: Bytes) ->
 
 /// The single byte range that the client requests. Any other `Range` header is ignored, as RFC 9110 allows.
 fn requested_range(entry: &Entry, headers: &HeaderMap) -> Option<Range<usize>> {
-    let len = entry.bytes.len();
-    let range = match headers
-        .get(header::RANGE)?
-        .to_str()
+    let ranges = http_range_header::parse_range_header(headers.get(header::RANGE)?.to_str().ok()?).ok();
+    let range = ranges
+        .filter(|ranges| ranges.len() == 1)?
+        .validate(entry.bytes.len() as u64)
         .ok()?
-        .strip_prefix("bytes=")?
-        .split_once('-')?
-    {
-        ("", suffix) => len.saturating_sub(suffix.parse().ok()?)..len,
-        (first, "") => first.parse().ok()?..len,
-        (first, last) => first.parse().ok()?..last.parse::<usize>().ok()?.saturating_add(1).min(len),
-    };
+        .pop()?;
     let is_same = headers.get(header::IF_RANGE).is_none_or(|tag| *tag == entry.head.etag);
-    (is_same && !range.is_empty()).then_some(range)
+    is_same.then(|| *range.start() as usize..*range.end() as usize + 1)
 }
 
 fn finish(builder: Builder, bytes: Bytes) -> Response<Body> {

@@ -34,12 +34,12 @@ pub fn anchor(name: &str) -> Option<Anchor> {
     })
 }
 
-pub fn color(hex: &str) -> Option<[u8; 3]> {
-    let long: String = match hex.len() {
-        3 => hex.chars().flat_map(|digit| [digit, digit]).collect(),
-        _ => hex.to_owned(),
+pub fn color(digits: &str) -> Option<[u8; 3]> {
+    let long: String = match digits.len() {
+        3 => digits.chars().flat_map(|digit| [digit, digit]).collect(),
+        _ => digits.to_owned(),
     };
-    super::sign::from_hex(&long)?.try_into().ok()
+    hex::decode(long).ok()?.try_into().ok()
 }
 
 /// The arguments of one option. An empty argument counts as missing.

@@ -32,7 +32,7 @@ impl Signer {
         let mut pairs = Vec::with_capacity(keys.len());
         for (number, (key, salt)) in keys.iter().zip(salts).enumerate() {
             let part =
-                |text: &str, what: &str| from_hex(text).ok_or_else(|| format!("{what} {number}: expected hexadecimal digits"));
+                |text: &str, what: &str| hex::decode(text).map_err(|_| format!("{what} {number}: expected hexadecimal digits"));
             let (key, salt) = (part(key, "key")?, part(salt, "salt")?);
             if key.is_empty() {
                 return Err(format!("key {number} is empty: set a secret key"));
@@ -102,20 +102,6 @@ fn digest(key: &[u8], salt: &[u8], path: &str) -> [u8; SIZE_MAX] {
 /// Compares two slices in a time that depends only on their lengths.
 pub fn same(left: &[u8], right: &[u8]) -> bool {
     left.len() == right.len() && left.iter().zip(right).fold(0, |sum, (l, r)| sum | (l ^ r)) == 0
-}
-
-/// Decodes a hexadecimal string.
-pub fn from_hex(text: &str) -> Option<Vec<u8>> {
-    let digits: Option<Vec<u8>> = text
-        .chars()
-        .map(|digit| digit.to_digit(16).map(|value| value as u8))
-        .collect();
-    let digits = digits?;
-    let pairs = digits.chunks_exact(2);
-    pairs
-        .remainder()
-        .is_empty()
-        .then(|| pairs.map(|pair| pair[0] << 4 | pair[1]).collect())
 }
 
 #[cfg(test)]
