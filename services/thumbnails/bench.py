@@ -67,10 +67,10 @@ def one_core(threads):
 class Ours:
     name = "ours"
 
-    def __init__(self, folder, workers=1, binary=BINARY):
+    def __init__(self, folder, workers=1):
         config = f"{folder}/ours.toml"
         open(config, "w").write(f'[server]\nworkers = {workers}\nqueue-max = 1000\nrequest-timeout = "60s"\n[cache]\nmemory-max = "0B"\n[limits]\nresolution-max = 100.0\n')
-        arguments = [binary, "serve", "--config", config, "--addr", "127.0.0.1:0", "--status-addr", "127.0.0.1:0", "--local-root", folder, "--allow-unsigned"]
+        arguments = [BINARY, "serve", "--config", config, "--addr", "127.0.0.1:0", "--status-addr", "127.0.0.1:0", "--local-root", folder, "--allow-unsigned"]
         self.process = subprocess.Popen(arguments, stdout=subprocess.PIPE, text=True, **one_core(workers))
         self.base = "http://" + self.process.stdout.readline().split()[-1]
         self.count = 0
@@ -261,9 +261,9 @@ def load(folder):
         engine.stop()
 
 
-def soak(folder, binary=BINARY, name="soak"):
+def soak(folder):
     """Memory after many different requests of four users beside that after few; nothing is kept in the cache."""
-    ours = Ours(folder, workers=os.cpu_count(), binary=binary)
+    ours = Ours(folder, workers=os.cpu_count())
 
     def path(number):
         width, kind = 50 + number * 37 % 400, ("jpg", "webp", "png", "avif")[number % 4 if number % 12 == 3 else number % 3]
@@ -275,7 +275,7 @@ def soak(folder, binary=BINARY, name="soak"):
     few = memory(ours.process.pid, "VmRSS")
     done = Users(ours, 4, lambda number: path(number + few_count), lambda number, _: number > SOAK - few_count)
     many, used = memory(ours.process.pid, "VmRSS"), cpu(ours.process.pid) / SOAK * 1e3
-    print(f"{name}: {few:.0f} MiB after {few_count} requests, {many:.0f} MiB after {SOAK}, {ours.peak():.0f} MiB at the peak; {used:.2f} ms of CPU a request, {len(done.times) / done.seconds:.0f} requests/s")
+    print(f"soak: {few:.0f} MiB after {few_count} requests, {many:.0f} MiB after {SOAK}, {ours.peak():.0f} MiB at the peak; {used:.2f} ms of CPU a request, {len(done.times) / done.seconds:.0f} requests/s")
     ours.stop()
     return many / few
 

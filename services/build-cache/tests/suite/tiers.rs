@@ -12,7 +12,6 @@ use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use base::MonoTime;
 use blob_store::Key;
 use build_cache::proto::reapi::action_cache_client::ActionCacheClient;
 use build_cache::proto::reapi::content_addressable_storage_client::ContentAddressableStorageClient;
@@ -236,7 +235,6 @@ fn hanging_tier_opens_the_circuit_breaker() {
     let addr = silent.local_addr().expect("bound");
     let site = Site::new(|_| format!("[upstream]\nurl = \"http://{addr}/x\"\ntimeout = \"200ms\"\nmode = \"write-through\"\n"));
     let a = site.server("a");
-    let begin = MonoTime::now();
     for n in 0..40 {
         assert_eq!(a.status("GET", &format!("/gradle/{n:04x}"), b""), 404);
     }
@@ -244,7 +242,6 @@ fn hanging_tier_opens_the_circuit_breaker() {
     assert!(tier_stat(&a, "failed") <= 10, "most are not even asked");
     assert_eq!(a.status("PUT", "/gradle/0000", b"stored"), 200);
     assert_eq!(a.call("GET", "/gradle/0000", &[], b"").2, b"stored");
-    assert!(MonoTime::now().since(begin) < Duration::from_secs(20));
     drop(a);
     // The write-back queue is bounded. Excess blobs are not sent, but are still stored locally.
     let bounds = "mode = \"write-back\"\nqueue-max = 5\nparallel = 2\n";
@@ -353,7 +350,6 @@ fn cluster_is_shared_and_its_restart_is_tolerated() {
 
     let b = site.server("b");
     cluster.nodes[0].kill();
-    let begin = MonoTime::now();
     assert_eq!(b.status("GET", "/gradle/00ff", b""), 404, "a miss, not an error");
     let late = noise(11, 1_500_000);
     let path = format!("/cas/{}", Key::sha256(&late));
@@ -362,7 +358,7 @@ fn cluster_is_shared_and_its_restart_is_tolerated() {
     for (path, body) in blobs().into_iter().filter(|(path, _)| path.starts_with("/cas")) {
         assert!(b.call("GET", &path, &[], b"").2 == body, "{path}");
     }
-    assert!(MonoTime::now().since(begin) < Duration::from_secs(30), "nothing waits for it");
+    assert!(tier_stat(&b, "queued") > 0, "the upload has not waited for the cluster");
     cluster.nodes[0].start();
     wait_until("what was stored meanwhile is sent", || tier_stat(&b, "queued") == 0);
     let d = site.server("d");

@@ -160,7 +160,8 @@ fn parts(path: &Path) -> VecDeque<OsString> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::os::unix::fs::symlink;
+    use std::os::fd::AsRawFd as _;
+    use std::os::unix::fs::{MetadataExt as _, symlink};
 
     #[test]
     fn every_directory_with_a_symlink_is_watched() {
@@ -192,10 +193,34 @@ mod tests {
         let dir = tempfile::tempdir().expect("a directory");
         let path = dir.path().join("proxy.toml");
         std::fs::write(&path, "1").expect("writes");
-        let mut watch = Watch::new(&path);
+        let watch = Watch::new(&path);
         std::fs::write(dir.path().join("new"), "2").expect("writes");
         std::fs::rename(dir.path().join("new"), &path).expect("moves");
-        let result = tokio::time::timeout(POLL_INTERVAL / 2, watch.wait()).await;
-        assert!(result.is_ok(), "an event arrives before the next poll");
+        let event = watch.events.as_ref().expect("has inotify").notify.notified();
+        tokio::time::timeout(Duration::from_secs(60), event)
+            .await
+            .expect("an event arrives");
+    }
+
+    #[tokio::test]
+    async fn the_new_target_of_a_symlink_is_watched() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let at = |name: &str| dir.path().join(name);
+        for (folder, link) in [("one", "data"), ("two", "next")] {
+            std::fs::create_dir(at(folder)).expect("makes");
+            symlink(folder, at(link)).expect("links");
+        }
+        let mut watch = Watch::new(&at("data/proxy.toml"));
+        let queue = watch.events.as_ref().expect("has inotify").queue.as_raw_fd();
+        let entry = format!(" ino:{:x} ", at("two").metadata().expect("exists").ino());
+        let is_watched = || {
+            std::fs::read_to_string(format!("/proc/self/fdinfo/{queue}"))
+                .expect("reads")
+                .contains(&entry)
+        };
+        assert!(!is_watched());
+        std::fs::rename(at("next"), at("data")).expect("moves");
+        watch.wait().await;
+        assert!(is_watched());
     }
 }

@@ -54,13 +54,9 @@ fn quoted(bytes: &mut impl Iterator<Item = u8>, quote: u8, word: &mut Vec<u8>) -
                 b'b' => 8,
                 b'a' => 7,
                 b'x' => {
-                    let mut digit = || {
-                        let byte = bytes.next()?;
-                        char::from(byte).to_digit(16)
-                    };
-                    let high = digit().ok_or(Malformed::Quotes)?;
-                    let low = digit().ok_or(Malformed::Quotes)?;
-                    (high * 16 + low) as u8
+                    let (mut digit, mut byte) = (|| bytes.next().ok_or(Malformed::Quotes), [0]);
+                    hex::decode_to_slice([digit()?, digit()?], &mut byte).map_err(|_| Malformed::Quotes)?;
+                    byte[0]
                 }
                 other => other,
             }),

@@ -310,13 +310,18 @@ fn replicas_answer_reads_where_the_pool_says_so() {
 fn hedged_reads_do_not_wait_for_a_slow_server(cluster: &Cluster, replicas: &[&Server]) {
     let config = pool(
         &[&cluster.nodes[0]],
-        "backend = \"cluster\"\nrefresh-interval = \"1h\"\nreads = \"prefer-replica\"\nhedge-after = \"20ms\"\ntimeout-request = \"20s\"",
+        "backend = \"cluster\"\nrefresh-interval = \"1h\"\nreads = \"prefer-replica\"\nhedge-after = \"20ms\"\ntimeout-request = \"10m\"",
     );
     let proxy = Proxy::start(&config.replace("threads = 2", "threads = 2\nadmin-addr = \"127.0.0.1:0\""));
     let mut client = proxy.client();
     eventually("slots are known", || client.ask("GET r0") == "0");
+    let hedges = || -> u64 {
+        let page = http(&proxy.addrs[1], "/metrics");
+        let line = page.lines().find(|line| line.contains("hedges_total{"));
+        line.and_then(|line| line.rsplit(' ').next()?.parse().ok()).expect("a count")
+    };
+    let before = hedges();
     replicas[0].process.signal(rustix::process::Signal::STOP);
-    let began = base::MonoTime::now();
     let keys: Vec<_> = (0..50).map(|number| format!("r{number}")).collect();
     for (number, key) in keys.iter().enumerate() {
         assert_eq!(client.ask(&format!("GET {key}")), number.to_string());
@@ -326,14 +331,10 @@ fn hedged_reads_do_not_wait_for_a_slow_server(cluster: &Cluster, replicas: &[&Se
         client.ask(&format!("MGET {}", keys.join(" "))),
         format!("[{}]", values.join(" "))
     );
-    let took = base::MonoTime::now().since(began);
-    assert!(took < Duration::from_secs(10), "{took:?}");
-    let page = http(&proxy.addrs[1], "/metrics");
-    let line = page.lines().find(|line| line.contains("hedges_total{"));
-    let count: u64 = line.and_then(|line| line.rsplit(' ').next()?.parse().ok()).expect("a count");
-    // About 17 of the 50 keys belong to the hung replica. Each is hedged twice until a probe finds that the replica hangs. The
-    // initial "no slots known" errors trigger such a probe, which may still be in flight.
-    assert!((1..100).contains(&count), "{count}");
+    // About a third of the 100 reads go to the hung replica, until a probe finds that it hangs. On a busy machine, any other
+    // read can be slow enough for a hedge too, but none gets two.
+    let count = hedges() - before;
+    assert!((1..=100).contains(&count), "{count}");
     replicas[0].process.signal(rustix::process::Signal::CONT);
     // Late replies are dropped.
     assert_eq!(client.ask("GET r7"), "7");

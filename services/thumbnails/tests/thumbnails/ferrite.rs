@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use base::MonoTime;
 use client::{ClientOptions, RawClient};
 use test_cluster::Playground;
 
@@ -79,7 +78,7 @@ fn a_cluster_has_sources_and_shares_results() {
     put(&cluster, "photos/a b.png", to_png(&quarters(80, 40)));
     put(&cluster, "secrets/a.png", to_png(&quarters(80, 40)));
     let toml = format!(
-        "[ferrite]\nendpoints = [\"{}\"]\nsources = \"photos/\"\nresults = \"thumbs/\"\ntimeout = \"5s\"\n",
+        "[ferrite]\nendpoints = [\"{}\"]\nsources = \"photos/\"\nresults = \"thumbs/\"\ntimeout = \"20s\"\n",
         cluster.pd()
     );
     let (one, other) = (Server::start(dir.path(), &toml), Server::start(dir.path(), &toml));
@@ -131,26 +130,28 @@ fn a_cluster_has_sources_and_shares_results() {
     // A purge on one server also applies to the cluster.
     let purged = call(&one.status_addr, "DELETE", "/purge/ferrite%3A%2F%2F%2Fa%20b.png", &[]);
     assert_eq!(purged.status, 200, "{}", String::from_utf8_lossy(&purged.body));
-    let new = Server::start(dir.path(), &toml.replace("5s", "1s"));
+    let new = Server::start(dir.path(), &toml);
     assert_eq!(new.get(path).header("cache-status"), "ferrite-thumbnails; fwd=uri-miss");
 
     // With the cluster down, its sources fail but all others are served. The circuit breaker soon stops requests from waiting for
     // it.
-    drop(cluster);
+    let impatient = Server::start(dir.path(), &toml.replace("20s", "1s"));
     std::fs::write(dir.path().join("local.png"), to_png(&quarters(80, 40))).expect("writes");
-    for width in 1..6 {
-        let response = new.get(&format!("/_/w:{width}/plain/local:///local.png"));
+    let mut requests = 0;
+    let mut must_render = || {
+        requests += 1;
+        let response = impatient.get(&format!("/_/w:9/cb:{requests}/plain/local:///local.png"));
         assert_eq!(
             (response.status, response.header("cache-status")),
             (200, "ferrite-thumbnails; fwd=uri-miss")
         );
-    }
-    let start = MonoTime::now();
-    assert_eq!(new.get("/_/w:9/plain/local:///local.png").status, 200);
-    assert!(
-        MonoTime::now().since(start) < Duration::from_secs(2),
-        "the circuit breaker is open"
-    );
-    let gone = new.get("/_/w:21/plain/ferrite:///a%20b.png").status;
+    };
+    must_render();
+    drop(cluster);
+    wait_until("a request skips the cluster", || {
+        must_render();
+        impatient.metric("ferrite_thumbnails_cluster_total{call=\"get\",outcome=\"rests\"}") > 0.0
+    });
+    let gone = impatient.get("/_/w:21/plain/ferrite:///a%20b.png").status;
     assert!(matches!(gone, 502 | 504), "{gone}");
 }

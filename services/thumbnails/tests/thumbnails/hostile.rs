@@ -1,24 +1,24 @@
-//! Malicious files that are designed to consume memory or time, or to leak secrets. Each must be rejected quickly from its
-//! header, with the right status.
+//! Malicious files that are designed to consume memory or time, or to leak secrets. Each must be rejected from its
+//! header, before anything is decoded, and for the right reason.
 
 use std::io::Write as _;
 
-use base::MonoTime;
 use thumbnails::codec::{Meta, png};
 use thumbnails::config::Config;
 use thumbnails::error::Error;
 use thumbnails::picture::Picture;
 use thumbnails::pipeline::Job;
-use thumbnails::service;
+use thumbnails::{header, service};
 
 use crate::common::{Server, quarters, to_png};
 use crate::golden::{defaults, options};
 
-/// The time limit for one rejection. The test profile is several times slower than a release build.
-const REJECTION_MS: u128 = 5;
+const RESOLUTION: &str = "limits.resolution-max";
+const MEMORY: &str = "limits.decoded-max";
+const NOT_AN_IMAGE: &str = "not an image";
 
-/// Returns the status and duration of the fastest of three attempts, because the machine may be busy.
-fn must_reject(bytes: &[u8], text: &str) -> (u16, u128) {
+/// Asserts that the estimate, which decodes no pixels, fails with the status 422 and a message that has `reason`.
+fn must_reject(name: &str, bytes: &[u8], text: &str, reason: &str) {
     let options = options(text);
     let defaults = defaults();
     let job = Job {
@@ -28,15 +28,10 @@ fn must_reject(bytes: &[u8], text: &str) -> (u16, u128) {
         accepted: &[],
         cancelled: &|| false,
     };
-    let tries = (0..3).map(|_| {
-        let start = MonoTime::now();
-        let rejected = job.estimate().err().unwrap_or_else(|| panic!("was not rejected: {text}"));
-        (
-            Error::from(rejected).status().as_u16(),
-            MonoTime::now().since(start).as_millis(),
-        )
-    });
-    tries.min_by_key(|(_, time)| *time).expect("three tries")
+    let rejected = job.estimate().err().unwrap_or_else(|| panic!("{name} was not rejected"));
+    let message = rejected.to_string();
+    assert!(message.contains(reason), "{name}: {message}");
+    assert_eq!(Error::from(rejected).status().as_u16(), 422, "{name}");
 }
 
 fn png_of(width: u32, height: u32) -> Vec<u8> {
@@ -111,44 +106,49 @@ fn decompression_bombs_are_rejected_from_their_header() {
     ]
     .concat();
     let tiff = b"II*\0\x08\0\0\0\x02\0\0\x01\x04\0\x01\0\0\0\xff\xff\0\0\x01\x01\x04\0\x01\0\0\0\xff\xff\0\0\0\0\0\0".to_vec();
-    for (name, bytes) in [
-        ("png of 4 gigapixels each way", png_of(u32::MAX, u32::MAX)),
-        ("png of 100 megapixels", png_of(10_000, 10_000)),
-        ("png that overflows", png_of(0x8000_0001, 2)),
-        ("jpeg", jpeg_of(65_535, 65_535, 0xc0)),
-        ("progressive jpeg beyond memory", jpeg_of(7_000, 7_000, 0xc2)),
-        ("gif of a huge canvas", gif_of(65_535, 65_535, 1)),
-        ("gif of 100,000 frames", gif_of(10, 10, 100_000)),
-        ("gif of many large frames", gif_of(4000, 4000, 20)),
-        ("webp", webp_of(16_777_216, 16_777_216)),
-        ("bmp", bmp),
-        ("tiff", tiff),
-        ("nothing", Vec::new()),
-        ("text", b"hello".to_vec()),
-        ("a page", b"<html><svg></svg></html>"[..6].to_vec()),
-        ("a document", b"%PDF-1.4 \xff\xd8\xff".to_vec()),
-        ("a program", b"\x7fELF\x89PNG\r\n\x1a\n".to_vec()),
-        ("zeros", vec![0; 1 << 20]),
+    for (name, bytes, reason) in [
+        ("png of 4 gigapixels each way", png_of(u32::MAX, u32::MAX), RESOLUTION),
+        ("png of 100 megapixels", png_of(10_000, 10_000), RESOLUTION),
+        ("png that overflows", png_of(0x8000_0001, 2), RESOLUTION),
+        ("jpeg", jpeg_of(65_535, 65_535, 0xc0), RESOLUTION),
+        ("progressive jpeg beyond memory", jpeg_of(7_000, 7_000, 0xc2), MEMORY),
+        ("gif of a huge canvas", gif_of(65_535, 65_535, 1), RESOLUTION),
+        ("gif of 100,000 frames", gif_of(10, 10, 100_000), "limits.frames-file-max"),
+        (
+            "gif of many large frames",
+            gif_of(4000, 4000, 20),
+            "limits.frames-resolution-max",
+        ),
+        ("webp", webp_of(16_777_216, 16_777_216), RESOLUTION),
+        ("bmp", bmp, RESOLUTION),
+        ("tiff", tiff, RESOLUTION),
+        ("nothing", Vec::new(), NOT_AN_IMAGE),
+        ("text", b"hello".to_vec(), NOT_AN_IMAGE),
+        ("a page", b"<html><svg></svg></html>"[..6].to_vec(), NOT_AN_IMAGE),
+        ("a document", b"%PDF-1.4 \xff\xd8\xff".to_vec(), NOT_AN_IMAGE),
+        ("a program", b"\x7fELF\x89PNG\r\n\x1a\n".to_vec(), NOT_AN_IMAGE),
+        ("zeros", vec![0; 1 << 20], NOT_AN_IMAGE),
     ] {
-        let (status, time) = must_reject(&bytes, "w:100");
-        assert_eq!(status, 422, "{name}");
-        assert!(time < REJECTION_MS, "{name}: {time} ms");
+        must_reject(name, &bytes, "w:100", reason);
     }
+    // The time for a header must not grow with the frames beyond the limit.
+    let frames_max = Config::default().limits.frames_file_max;
+    let info = header::read_image(&gif_of(10, 10, 100_000), frames_max, false).expect("has a header");
+    assert_eq!(info.frames, frames_max + 1);
     // The final crop is small, but the scaled image that it is cut from is huge.
     for (bytes, options) in [
         (png_of(65_535, 1), "rs:fill:300:300:1"),
         (jpeg_of(65_535, 1, 0xc0), "rs:fill:300:300:1"),
         (gif_of(10, 10, 60), "rs:fit:8192:8192:1:1/f:gif"),
     ] {
-        let (status, _) = must_reject(&bytes, options);
-        assert_eq!(status, 422, "{options}");
+        must_reject(options, &bytes, options, MEMORY);
     }
     let mut gif = gif_of(1, 1, 1);
     let frame = gif.iter().position(|byte| *byte == 0x2c).expect("a frame");
     gif[frame + 5..frame + 9].copy_from_slice(&[0, 0x40, 0, 0x40]);
-    assert_eq!(must_reject(&gif, "w:100").0, 422, "a frame far beyond its canvas");
-    let (status, _) = must_reject(&to_png(&quarters(10, 10)), "w:100000/h:100000/el:1");
-    assert_eq!(status, 422, "a result beyond all bounds");
+    must_reject("a frame far beyond its canvas", &gif, "w:100", RESOLUTION);
+    let (small, huge) = (to_png(&quarters(10, 10)), "w:100000/h:100000/el:1");
+    must_reject("a result beyond all bounds", &small, huge, "limits.result-side-max");
 }
 
 #[test]

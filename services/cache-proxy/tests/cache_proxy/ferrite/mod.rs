@@ -175,7 +175,6 @@ fn assert_ttl(client: &mut Client, seconds: u64, began: MonoTime) {
     assert!((left..=left + passed).contains(&seconds), "{left} of {seconds}");
 }
 
-#[allow(clippy::disallowed_methods)] // waits for a TTL to expire, which has no event
 fn expiry(proxy: &Proxy) {
     let mut client = proxy.client();
     let began = MonoTime::now();
@@ -200,7 +199,7 @@ fn expiry(proxy: &Proxy) {
             ("PEXPIRE f 60", "1"),
         ],
     );
-    std::thread::sleep(Duration::from_millis(80));
+    eventually("the keys expire", || client.ask("EXISTS e f g") == "0");
     assert_replies(
         &mut client,
         &[("MGET e f g", "[(nil) (nil) (nil)]"), ("SET e z NX", "OK"), ("PTTL e", "-1")],
@@ -225,6 +224,7 @@ fn scan(proxy: &Proxy) {
     let pairs: Vec<_> = (0..250).map(|number| format!("walk{number:03} 1")).collect();
     client.ask(&format!("MSET {}", pairs.join(" ")));
     client.ask("SET walk-gone 1 PX 1");
+    eventually("the key expires", || client.ask("EXISTS walk-gone") == "0");
     let mut found = Vec::new();
     let mut cursor = "0".to_owned();
     loop {
