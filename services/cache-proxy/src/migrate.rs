@@ -74,12 +74,12 @@ pub(crate) fn refusal(pool: &str, finding: Finding) -> Option<String> {
     match finding {
         Finding::NoRecords => None,
         Finding::Records => Some(format!(
-            "pool {pool:?} has raw records that are not converted: stop all of its proxies and run {command}. If the records belong \
-             to another pool or application, list their prefixes in ferrite-foreign-prefixes instead"
+            "pool {pool:?} has raw records that are not converted: stop all of its proxies and run {command}. If the records \
+             belong to another pool or application, list their prefixes in ferrite-foreign-prefixes instead"
         )),
         Finding::TooManyForeign => Some(format!(
-            "pool {pool:?} has too many raw records of another application under its prefix to check whether it has any of its own: \
-             list that application's prefixes in ferrite-foreign-prefixes"
+            "pool {pool:?} has too many raw records of another application under its prefix to check whether it has any of its \
+             own: list that application's prefixes in ferrite-foreign-prefixes"
         )),
     }
 }

@@ -3,15 +3,15 @@
 //! # Raw records
 //!
 //! Releases 0.1.0 and 0.2.0 stored each string as a [raw record](Item::encode) under the prefix and the name, and a pool with the
-//! raw layout still does. A [`Database`] does not read those. [`check`] finds out whether a pool has any, and [`convert`] moves them
-//! to database 0 while no proxy serves the pool.
+//! raw layout still does. A [`Database`] does not read those. [`check`] finds out whether a pool has any, and [`convert`] moves
+//! them to database 0 while no proxy serves the pool.
 //!
 //! A conversion takes a page of records at a time. It commits the copies, reads them back in another transaction, and only then
 //! deletes the records. An interruption leaves two equal copies, so repeating the conversion completes it.
 //!
-//! Releases 0.3.0 to 0.6.0 converted a key in the same order, before they wrote or deleted it. A key that they changed therefore has
-//! no raw record. If a record differs from its key, proxies of both layouts have written the key, or a restore has brought the
-//! record back. Nothing tells which value is the later one, so both stay until the operator [chooses](Prefer).
+//! Releases 0.3.0 to 0.6.0 converted a key in the same order, before they wrote or deleted it. A key that they changed therefore
+//! has no raw record. If a record differs from its key, proxies of both layouts have written the key, or a restore has brought
+//! the record back. Nothing tells which value is the later one, so both stay until the operator [chooses](Prefer).
 //!
 //! A raw record does not name its pool: `app2x` is the key `2x` of the prefix `app`, and the key `x` of `app2`. Another
 //! application's value can also look like a record. [`Ownership`] holds what the operator has said about that.

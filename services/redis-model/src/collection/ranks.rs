@@ -12,8 +12,8 @@
 //! Commands only note their changes, and queries add those to the stored counts. The commit updates each node once. A bucket of
 //! any size is valid, so a set gets its index as one bucket, and each commit splits off a bounded part of it.
 //!
-//! The head repeats the stamp for which the index is valid. A set whose index is [stale](crate::migrate) is treated like one without
-//! an index.
+//! The head repeats the stamp for which the index is valid. A set whose index is [stale](crate::migrate) is treated like one
+//! without an index.
 
 use std::collections::BTreeMap;
 

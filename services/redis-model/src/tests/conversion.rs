@@ -4,7 +4,8 @@ use super::*;
 use crate::Item;
 use crate::migrate::{Conversion, FOREIGN_RECORDS_MAX, Finding, Left, Ownership, Prefer, check_in, convert_in};
 
-/// Records as releases 0.1.0 and 0.2.0 wrote them: a string that expires in 2096, a counter, an expired string, and a memcached item.
+/// Records as releases 0.1.0 and 0.2.0 wrote them: a string that expires in 2096, a counter, an expired string, and a memcached
+/// item.
 const RELEASED: [(&str, &[u8]); 4] = [
     ("p:session", b"\x01\0\0\0\0\0\0\x03\xa3\x52\x94\x40\0alice"),
     ("p:counter", b"\x01\0\0\0\0\0\0\0\0\0\0\0\x0041"),
