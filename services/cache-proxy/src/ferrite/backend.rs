@@ -45,6 +45,10 @@ pub struct Backend {
     pub(super) raw: Arc<raw::Shared>,
     /// Set by the first contact with the cluster.
     connection: OnceLock<Connection>,
+    /// Held during the search for raw records, which takes a thread.
+    opening: tokio::sync::Mutex<()>,
+    /// True if a reload has changed the layout from raw records.
+    replaces_raw: bool,
     pub(crate) pending: Arc<Pending>,
     /// The result of the last check of the cluster.
     probed: Mutex<Option<Result<(), Error>>>,
@@ -111,6 +115,8 @@ impl Backend {
                     Layout::Auto => OnceLock::new(),
                     Layout::Raw => Connection::Raw.into(),
                 },
+                opening: tokio::sync::Mutex::default(),
+                replaces_raw: settings.layout == Layout::Auto && old.is_some_and(|old| old.is_raw()),
                 pending: Arc::default(),
                 // A reload must not take the proxy out of a load balancer until the next check.
                 probed: Mutex::new(old.and_then(|old| old.probed.lock().clone())),
@@ -156,10 +162,17 @@ impl Backend {
     /// Returns why the pool must not start: it has raw records that it would not serve. Returns `None` if the cluster does not
     /// answer, because the first contact checks again.
     pub async fn refusal(&self) -> Option<String> {
-        if self.connection.get().is_some() {
-            return None;
-        }
-        match tokio::time::timeout(PROBE_TIMEOUT_MAX, self.checked_options()).await {
+        let check = async {
+            if !self.replaces_raw {
+                return self.open().await.map(drop);
+            }
+            // The old backend still writes raw records, so the first contact must look again.
+            match self.database_options().await? {
+                Some(options) => self.check_converted(&options).await,
+                None => Ok(()),
+            }
+        };
+        match tokio::time::timeout(PROBE_TIMEOUT_MAX, check).await {
             Ok(Err(Error::Unconverted(reason))) => Some(reason),
             _ => None,
         }
@@ -209,35 +222,36 @@ impl Backend {
         Box::pin(self.open()).await
     }
 
-    /// Concurrent first calls do not wait for each other, because each would then add a timeout during an outage.
+    /// Concurrent first calls do not wait for each other until the cluster has answered, because each would then add a timeout
+    /// during an outage.
     async fn open(&self) -> Result<&Connection, Error> {
         if let Some(connection) = self.connection.get() {
             return Ok(connection);
         }
-        let Some(options) = self.checked_options().await? else {
+        let Some(options) = self.database_options().await? else {
             return Ok(self.connection.get_or_init(|| {
                 tracing::warn!("the cluster's api-version is v1ttl, which has no transactions; the pool stores only strings");
                 Connection::Raw
             }));
         };
+        let turn = tokio::time::timeout(self.settings.timeout, self.opening.lock()).await;
+        let _turn = turn.map_err(|_| redis_model::Error::Unavailable("timed out behind the search for raw records".into()))?;
         if let Some(connection) = self.connection.get() {
             return Ok(connection);
         }
+        self.check_converted(&options).await?;
         let database = Database::open(options).map_err(|error| redis_model::Error::Unavailable(error.to_string()))?;
         let hub = Hub::new(&database);
         Ok(self.connection.get_or_init(|| Connection::Database(database, hub)))
     }
 
-    /// Like [`Backend::database_options`], but fails if the pool has raw records. Only API V1 can have both kinds.
-    async fn checked_options(&self) -> Result<Option<Options>, Error> {
-        let options = self.database_options().await?;
-        if let Some(options) = options.clone().filter(|options| options.client.api == Api::V1) {
-            let finding = redis_model::migrate::check(options, self.settings.foreign_prefixes.clone()).await?;
-            if let Some(reason) = migrate::refusal(&self.pool, finding) {
-                return Err(Error::Unconverted(reason));
-            }
+    /// Fails if the pool has raw records. Only API V1 can have them beside a database.
+    async fn check_converted(&self, options: &Options) -> Result<(), Error> {
+        if options.client.api != Api::V1 {
+            return Ok(());
         }
-        Ok(options)
+        let finding = redis_model::migrate::check(options.clone(), self.settings.foreign_prefixes.clone()).await?;
+        migrate::refusal(&self.pool, finding).map_or(Ok(()), |reason| Err(Error::Unconverted(reason)))
     }
 
     /// Only reads. A write would disturb a restore, and would fail on a full cluster, which clients must reach to delete data.

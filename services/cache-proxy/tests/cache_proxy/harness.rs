@@ -10,6 +10,9 @@ use std::time::Duration;
 use cache_proxy::resp::reply::{Found, ReplyScanner, Value};
 use cache_proxy::resp::write;
 
+/// Only detects a hang. It is shorter than a `timeout-request` of a minute, which a test can use as no timeout.
+const REPLY_WAIT: Duration = Duration::from_secs(55);
+
 /// A child process that is killed on drop.
 pub struct Process(pub Child);
 
@@ -210,7 +213,7 @@ impl Client {
     }
 
     pub fn over(io: TcpStream) -> Client {
-        io.set_read_timeout(Some(Duration::from_secs(20))).expect("takes a timeout");
+        io.set_read_timeout(Some(REPLY_WAIT)).expect("takes a timeout");
         io.set_nodelay(true).expect("takes an option");
         Client { io, read: Vec::new() }
     }
@@ -321,7 +324,7 @@ pub fn http(addr: &str, path: &str) -> String {
 /// Sends inline commands to a Unix socket, and returns all raw replies.
 pub fn ask_unix(path: &Path, commands: &str) -> String {
     let mut io = std::os::unix::net::UnixStream::connect(path).expect("connects");
-    io.set_read_timeout(Some(Duration::from_secs(20))).expect("takes a timeout");
+    io.set_read_timeout(Some(REPLY_WAIT)).expect("takes a timeout");
     io.write_all(format!("{commands}\r\n").as_bytes()).expect("sends");
     io.shutdown(std::net::Shutdown::Write).expect("is connected");
     let mut text = String::new();

@@ -49,7 +49,7 @@ impl Rig {
     pub fn proxy_with(&self, options: &str) -> Proxy {
         proxy(
             self.cluster.pd(),
-            &format!("timeout-request = \"15s\"\nscript-time-max = \"1m\"\n{options}"),
+            &format!("timeout-request = \"45s\"\nscript-time-max = \"1m\"\n{options}"),
         )
     }
 
@@ -71,7 +71,7 @@ fn pool_table(protocol: &str, pd: &str, options: &str) -> String {
 
 /// Returns the configuration of a proxy with one Redis pool, without `admin`.
 pub fn pool(pd: &str, options: &str) -> String {
-    format!("{SERVER}{}timeout-request = \"15s\"\n", pool_table("redis", pd, options))
+    format!("{SERVER}{}timeout-request = \"45s\"\n", pool_table("redis", pd, options))
 }
 
 /// Starts the proxy of [`Rig::proxy`] for any PD address.
