@@ -139,14 +139,14 @@ fn decompression_bombs_are_rejected_from_their_header() {
     for (bytes, options) in [
         (png_of(65_535, 1), "rs:fill:300:300:1"),
         (jpeg_of(65_535, 1, 0xc0), "rs:fill:300:300:1"),
-        (gif_of(10, 10, 60), "rs:fit:8192:8192:1:1/f:gif"),
+        (gif_of(10, 10, 60), "rs:fit:4096:4096:1:1/f:gif"),
     ] {
         must_reject(options, &bytes, options, MEMORY);
     }
     let mut gif = gif_of(1, 1, 1);
     let frame = gif.iter().position(|byte| *byte == 0x2c).expect("a frame");
     gif[frame + 5..frame + 9].copy_from_slice(&[0, 0x40, 0, 0x40]);
-    must_reject("a frame far beyond its canvas", &gif, "w:100", RESOLUTION);
+    must_reject("a frame far beyond its canvas", &gif, "w:100", "header is corrupt");
     let (small, huge) = (to_png(&quarters(10, 10)), "w:100000/h:100000/el:1");
     must_reject("a result beyond all bounds", &small, huge, "limits.result-side-max");
 }
