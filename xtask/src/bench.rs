@@ -284,8 +284,6 @@ const SERVICES: [&str; 2] = ["build-cache", "thumbnails"];
 
 fn script(service: &str, arguments: &[String]) -> Result<Outcome> {
     let package = format!("ferrite-{service}");
-    let compares_allocators = service == "thumbnails" && arguments.iter().any(|part| part == "allocators");
-    let mimalloc = compares_allocators.then(|| with_mimalloc(&package)).transpose()?;
     stage::must(&mut workspace::build(Profile::Release, &[&package]))?;
     let mut command = Command::new("python3");
     command.arg(workspace::root().join("services").join(service).join("bench.py"));
@@ -293,23 +291,11 @@ fn script(service: &str, arguments: &[String]) -> Result<Outcome> {
     if service == "thumbnails" {
         command.envs(thumbnail_peers()?);
     }
-    if let Some(binary) = mimalloc {
-        command.env("MIMALLOC_BIN", binary);
-    }
     // The build cache's script creates its own namespace, and can also measure without one.
     if service != "build-cache" {
         command = without_pacing(command)?;
     }
     stage::run(&mut command)
-}
-
-/// Builds the package with mimalloc, and keeps the binary under a separate name.
-fn with_mimalloc(package: &str) -> Result<PathBuf> {
-    stage::must(workspace::build(Profile::Release, &[package]).args(["--features", "mimalloc"]))?;
-    let (built, kept) = (workspace::binary(Profile::Release, package), format!("{package}-mimalloc"));
-    let kept = built.with_file_name(kept);
-    std::fs::copy(built, &kept)?;
-    Ok(kept)
 }
 
 /// Installs the peers that Debian does not package, and returns the environment variables that locate them.

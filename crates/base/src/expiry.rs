@@ -39,7 +39,7 @@ use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 use std::sync::{Arc, PoisonError, RwLock};
 
 use crate::clock_map::{Jump, STEP_CLOCK_MS, STEP_TS_MS};
-use crate::{ClockMap, ClusterLevel, Ts, WallTime};
+use crate::{ClockMap, Ts, WallTime};
 
 /// The limit of an expiry and of a TTL, which is more than 2,000 years.
 pub const SECONDS_MAX: u64 = 1 << 36;
@@ -171,15 +171,6 @@ impl Ttl {
             Ttl::Exactly(ms) => (ms, 0, true),
             Ttl::Until(expiry) if expiry.has_fraction() => (0, expiry.0, true),
             Ttl::Until(expiry) => (0, expiry.seconds(), false),
-        }
-    }
-
-    /// Returns the cluster level that a put with this TTL needs, and its name for [`ClusterLevel::require`].
-    pub fn requirement(self) -> (ClusterLevel, &'static str) {
-        match self.to_wire() {
-            (0, 0, _) => (ClusterLevel::V0_3, "a put"),
-            (_, _, false) => (ClusterLevel::V0_4, "a TTL on a transactional key"),
-            (_, _, true) => (ClusterLevel::V0_5, "a TTL in milliseconds"),
         }
     }
 

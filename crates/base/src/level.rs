@@ -65,11 +65,6 @@ pub struct TooOld {
 }
 
 impl ClusterLevel {
-    pub const V0_3: ClusterLevel = ClusterLevel(3);
-    pub const V0_4: ClusterLevel = ClusterLevel(4);
-    pub const V0_5: ClusterLevel = ClusterLevel(5);
-    pub const V0_6: ClusterLevel = ClusterLevel(6);
-    pub const PREVIOUS: ClusterLevel = ClusterLevel::OLDEST;
     /// The floor: the level of the previous release, which a cluster keeps until its upgrade is finished.
     pub const OLDEST: ClusterLevel = ClusterLevel(6);
     /// The highest level that this binary supports.
@@ -81,15 +76,11 @@ impl ClusterLevel {
     }
 
     /// Fails unless this level [has](Self::has) `gate`.
-    pub fn require_gate(self, gate: Gate) -> Result<(), LevelError> {
+    pub fn require(self, gate: Gate) -> Result<(), LevelError> {
         if self.has(gate) {
             return Ok(());
         }
         Err(LevelError { gate, current: self })
-    }
-
-    pub fn require(self, level: ClusterLevel, feature: &'static str) -> Result<(), LevelError> {
-        self.require_gate(Gate { level, feature })
     }
 
     /// Fails if this level is below the floor. `subject` is the cluster or node that has it.
@@ -156,13 +147,13 @@ mod tests {
         };
         let level = SharedLevel::default();
         assert_eq!(
-            level.get().require_gate(gate).unwrap_err().to_string(),
+            level.get().require(gate).unwrap_err().to_string(),
             "a feature requires cluster level 7, but the cluster has level 6; upgrade all nodes, and then run `ferrite ctl \
              upgrade finish`"
         );
         level.clone().raise(ClusterLevel::NEWEST);
         level.raise(ClusterLevel::OLDEST);
-        assert_eq!(level.get().require_gate(gate), Ok(()));
+        assert_eq!(level.get().require(gate), Ok(()));
     }
 
     #[test]

@@ -58,9 +58,6 @@ pub struct Summary {
     pub regions: usize,
     /// False for a member that is cut off from the PD leader. Another one may know more.
     pub is_current: bool,
-    /// The latest known version at each address.
-    #[serde(default)]
-    pub versions: Option<BTreeMap<String, String>>,
     pub broken_links: Vec<BrokenLink>,
     pub zones: Vec<Zone>,
     pub repair: Repair,
@@ -221,7 +218,6 @@ impl Cluster {
     }
 
     pub fn summary(&self) -> Summary {
-        let version = |address: &String| Some((address.clone(), self.journal.version(address)?.to_owned()));
         let stores = &self.topology.stores;
         Summary {
             role: self.topology.jobs.role.clone(),
@@ -232,7 +228,6 @@ impl Cluster {
             stores_up: stores.iter().filter(|store| self.is_up(store)).count(),
             regions: self.topology.regions,
             is_current: self.leader_failures == 0,
-            versions: Some(self.addresses().filter_map(version).collect()),
             broken_links: self.listed_links(),
             zones: self.zones(),
             repair: self.topology.repair,

@@ -4,7 +4,6 @@ use std::fmt;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use base::ClusterLevel;
 use base::expiry::Expiry;
 use bytes::Bytes;
 use crypto::{KeyId, Usage};
@@ -166,9 +165,6 @@ pub trait Engine: Send + Sync + fmt::Debug + 'static {
     /// Replaces the keys at which the engine prefers to start a new SST, so that deleting the range between two of them rewrites
     /// few files. They must ascend. This is only a hint: it may be out of date, and it is not stored.
     fn set_boundaries(&self, _keys: Vec<Bytes>) {}
-
-    /// Does nothing: the file formats do not depend on the level.
-    fn set_cluster_level(&self, _level: ClusterLevel) {}
 
     /// Reports the ranges whose size may have changed. An engine without it must be polled.
     fn change_watch(&self) -> Option<&crate::ChangeWatch> {

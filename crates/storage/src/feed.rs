@@ -58,7 +58,6 @@ pub struct Parts {
     pub cluster: ClusterId,
     pub store: StoreId,
     pub api: ApiVersion,
-    pub level: base::SharedLevel,
     /// The limit on unsent events. Tracked locks, and batches that wait for the hub, may each use as much again.
     pub memory_bytes: usize,
     pub kv: Arc<dyn Kv>,

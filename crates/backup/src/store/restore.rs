@@ -88,7 +88,6 @@ impl BackupService {
                 if let Some(value) = value {
                     checksum::add_pair(&mut sum, key, value, expires_at);
                 }
-                txn.check_ttl_level(expires_at.into())?;
                 let written = match (cf, value) {
                     (Some(cf), Some(value)) => writer.put_stored(cf, key, value),
                     (Some(Cf::RawDefault), None) => {

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use base::{ClusterId, ClusterLevel, RegionId, SharedLevel, StoreId, Ts};
+use base::{ClusterId, RegionId, StoreId, Ts};
 use bytes::Bytes;
 use engine::kv::MemKv;
 use futures::future::BoxFuture;
@@ -53,9 +53,6 @@ fn serve() -> SocketAddr {
         leaders: Arc::new(txn::replica::NoLeaders),
         scheduler: Default::default(),
     });
-    let level = SharedLevel::default();
-    level.raise(ClusterLevel::NEWEST);
-    txn.set_level(level);
     let service = TikvService::new(kv, Arc::new(txn), identity, ApiVersion::V1).into_server();
     let served = listen::Served {
         tikv: Some(service),

@@ -46,7 +46,7 @@ type Requests = Request<Streaming<ChangeDataRequest>>;
 type Events = Result<Response<BoxStream<ChangeDataEvent>>, Status>;
 
 impl FeedService {
-    pub fn new(feeds: Arc<Feeds>, _: Arc<dyn crate::pd_client::PdLink>, identity: Identity) -> FeedService {
+    pub fn new(feeds: Arc<Feeds>, identity: Identity) -> FeedService {
         FeedService { feeds, identity }
     }
 

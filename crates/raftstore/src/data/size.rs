@@ -281,7 +281,6 @@ mod tests {
     fn a_size_check_reads_no_blob_file() {
         let dir = tempfile::tempdir().expect("a directory");
         let engine = LsmEngine::open_inline(dir.path(), &EngineConfig::default()).expect("opens");
-        engine.set_cluster_level(base::ClusterLevel::NEWEST);
         let mut batch = Batch::new();
         (0..10).for_each(|n| batch.put(Cf::Default, keys::data_key(&[n]), vec![0; 19_998]));
         engine.write(batch).expect("writes");
@@ -301,7 +300,6 @@ mod tests {
             ..EngineConfig::default()
         };
         let engine = LsmEngine::open_inline(dir, &config).expect("opens");
-        engine.set_cluster_level(base::ClusterLevel::NEWEST);
         engine
     }
 

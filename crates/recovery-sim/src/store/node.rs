@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use backup::BackupConfig;
 use backup::store::BackupService;
-use base::{ByteSize, ClusterLevel, SharedLevel, Timings, runtime};
+use base::{ByteSize, Timings, runtime};
 use engine::{Cf, Engine};
 use kv_server::adapters::flashback::StoreFlashbackHost;
 use kv_server::pd_client::{PdLink, deadline};
@@ -45,7 +45,6 @@ pub struct Served {
 struct Node {
     host: Arc<Host>,
     identity: Identity,
-    level: SharedLevel,
     tenants: Registry,
     raw: Arc<Raw>,
     txn: Arc<Txn>,
@@ -65,7 +64,7 @@ pub(super) async fn start(
     node.heartbeat().await?;
 
     let backups = node.backups(importer.clone());
-    let feed_service = FeedService::new(feeds.clone(), host.member().link.clone(), node.identity);
+    let feed_service = FeedService::new(feeds.clone(), node.identity);
     let routes = Routes::new(node.tikv().into_server())
         .add_service(backups.server())
         .add_service(ImportService::new(importer, backups, node.identity).server())
@@ -110,7 +109,6 @@ impl Node {
                 cluster: member.link.cluster(),
                 store: member.id,
             },
-            level: SharedLevel::default(),
             tenants: Registry::default(),
             raw: Arc::new(Raw::new(host.clone(), host.api)),
             txn: Arc::new(txn),
@@ -124,7 +122,6 @@ impl Node {
             cluster: self.identity.cluster,
             store: member.id,
             api: host.api,
-            level: self.level.clone(),
             memory_bytes: MEMORY.0 as usize,
             kv: host.clone(),
             engine: member.engine.clone(),
@@ -218,12 +215,9 @@ impl Node {
         }
     }
 
-    /// Adopts PD's cluster level and policy, and destroys the data of deleted keyspaces. Quotas are not metered.
+    /// Adopts PD's policy, and destroys the data of deleted keyspaces. Quotas are not metered.
     async fn sync_policy(&self) -> anyhow::Result<()> {
         let (member, known) = (self.host.member(), self.tenants.rules());
-        if self.level.get() < ClusterLevel::NEWEST {
-            self.level.raise(member.link.cluster_level(deadline()).await?);
-        }
         let mut request = SyncRequest {
             cluster_id: self.identity.cluster.0,
             store_id: member.id.0,

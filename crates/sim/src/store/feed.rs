@@ -60,7 +60,6 @@ impl FeedService {
             cluster: CLUSTER,
             store: host.id(),
             api: options.api,
-            level: Default::default(),
             memory_bytes: MEMORY_BYTES,
             kv: Arc::new(host.clone()),
             engine: data.engine.clone(),

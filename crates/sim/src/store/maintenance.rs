@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use base::{ClusterLevel, MonoTime, RegionId, StoreId, WallTime};
+use base::{MonoTime, RegionId, StoreId, WallTime};
 use crypto::Keyring;
 use engine::{Cf, Engine};
 use parking_lot::Mutex;
@@ -82,7 +82,6 @@ impl Store {
         let overlap = engine.running_compactions() >= 2;
         self.counts.add_many("compaction_pieces_overlapped", u64::from(overlap));
         if self.ticks.is_multiple_of(ENGINE_TICKS) {
-            engine.set_cluster_level(ClusterLevel::NEWEST);
             engine.tick().unwrap_or_else(|error| self.stop(&error));
             for (region, event) in self.integrity.shrinkage.check(&*self.data.engine, self.control.registry()) {
                 self.post(now, region, event, out);

@@ -12,7 +12,7 @@ use std::sync::mpsc;
 use std::thread;
 use std::time::Duration;
 
-use base::{ByteSize, ClusterLevel, WallTime};
+use base::{ByteSize, WallTime};
 use crypto::{Keyring, MasterKey, MasterKeys};
 use engine::disk::{Disk, page_cache};
 use engine::{Batch, Cf, Engine, EngineConfig, Error, LsmEngine, Snapshot};
@@ -49,7 +49,6 @@ impl Store {
         let masters = MasterKeys::of(MasterKey::from_bytes(&[1; 32]).unwrap()).encrypting(is_encrypted);
         let disk = Disk::with_keyring(dir.path(), Keyring::open(dir.path(), &masters, false, WallTime(0)).unwrap());
         let (engine, mut batch) = (LsmEngine::open_inline_on(&disk, dir.path(), &config).unwrap(), Batch::new());
-        engine.set_cluster_level(ClusterLevel::NEWEST);
         (0..KEYS).for_each(|number| batch.put(CF, key(number), value(number)));
         engine.write(batch).unwrap();
         engine.compact_range(CF, b"", b"").unwrap();

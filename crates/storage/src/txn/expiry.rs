@@ -21,12 +21,6 @@ impl Txn {
         self.concurrency.expiry_clock()
     }
 
-    pub fn check_ttl_level(&self, _: base::expiry::Ttl) -> super::Result<()> {
-        Ok(())
-    }
-
-    pub fn set_level(&self, _: base::SharedLevel) {}
-
     /// Returns a recent time that snapshots have reached at `now`. It does not ask PD.
     pub fn expiry_time(&self, now: MonoTime) -> WallTime {
         let reached = self.ts_validator.reached(now).max(self.concurrency.max_ts());

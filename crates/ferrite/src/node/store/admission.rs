@@ -18,12 +18,14 @@ use super::prepared::PreparedStore;
 use super::{duplicate, registration};
 use crate::config::{ApiVersion, Config};
 use crate::failure::Failure;
+use crate::node::pd::floor;
 
 /// What PD knows about a cluster, as far as it concerns the admission of one store.
 #[derive(Default)]
 pub struct ClusterView {
     cluster: ClusterId,
     level: ClusterLevel,
+    is_under_tikv_pd: bool,
     /// The lowest ID that PD may still allocate. It is not requested for a new store.
     id_next: Option<u64>,
     /// Whether the store was permanently removed.
@@ -39,6 +41,7 @@ impl ClusterView {
     /// Asks the PD leader.
     pub async fn ask(link: &dyn PdLink, store: &PreparedStore) -> anyhow::Result<ClusterView> {
         let mut view = ClusterView::of_id(link.cluster());
+        view.is_under_tikv_pd = link.is_tikv();
         view.level = link.cluster_level(deadline()).await.context("get the cluster level")?;
         if view.level < ClusterLevel::OLDEST {
             // Such a PD may not know the other requests, and they would allocate an ID.
@@ -105,6 +108,7 @@ impl ClusterView {
                 .filter(|store| !is_tombstone(store))
                 .map(listed)
                 .collect(),
+            is_under_tikv_pd: false,
             api_witness: first_peer.and_then(|peer| state.stores.get(&StoreId(peer.store_id))).cloned(),
             enforcement: state.tenants.enforcement(),
         }
@@ -182,6 +186,13 @@ pub async fn check(config: &Config, security: &Security, store: &PreparedStore, 
         }
     }
     let id = store.identity.map_or(StoreId(0), |identity| identity.store);
+    if view.is_under_tikv_pd {
+        // Ferrite's PD has looked for such stores before it raised the level.
+        let is_old = |other: &&Store| other.id != id.0 && pd::upgrade::is_older_than(other, ClusterLevel::OLDEST);
+        let client = dashboard::Client::new(security.dialer.clone());
+        let checked = floor::check_stores(&client, view.stores.iter().filter(is_old)).await;
+        checked.map_err(Failure::TooOld)?;
+    }
     view.check_api_version(id, config.server.api_version)?;
     let meta = registration::meta(config, id, &store.address);
     view.check_registration(&meta).context(registration::ACTION)?;

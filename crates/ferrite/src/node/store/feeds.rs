@@ -16,7 +16,6 @@ pub(super) fn new(base: &Base<'_>, replication: &Replication, requests: &Request
         cluster,
         store,
         api: base.config.server.api_version,
-        level: base.level.shared(),
         memory_bytes: base.config.memory_budgets().feeds.0 as usize,
         kv: Arc::new(raft.clone()),
         engine: base.disk.engine.clone(),

@@ -19,7 +19,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Follows the cluster level.
 #[derive(Clone)]
 pub struct LevelFollower {
-    /// A feature that waits for a level takes a clone.
+    /// A part of the store that has a gate takes a clone.
     level: SharedLevel,
     link: Arc<dyn PdLink>,
     engine: Arc<dyn Engine>,
@@ -40,12 +40,7 @@ impl LevelFollower {
             follower.record(current).await?;
         }
         follower.level.raise(recorded);
-        follower.engine.set_cluster_level(recorded);
         Ok(follower)
-    }
-
-    pub fn shared(&self) -> SharedLevel {
-        self.level.clone()
     }
 
     /// The route at which `ferrite ctl upgrade` checks this store.
@@ -78,7 +73,6 @@ impl LevelFollower {
         );
         let engine = self.engine.clone();
         blocking(move || store::raise_level(&*engine, level).context("record the cluster level")).await?;
-        self.engine.set_cluster_level(level);
         self.level.raise(level);
         info!(%level, "the store has recorded the cluster level");
         Ok(())

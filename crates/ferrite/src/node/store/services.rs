@@ -38,7 +38,7 @@ pub(super) fn serve(
     let tikv = tikv_service(base, replication, requests, enforcer);
     let (marks, api) = (base.registration.marks.clone(), config.server.api_version);
     let unsafe_recovery = UnsafeRecoveryService::new(raft.clone(), link.clone(), feeds.clone(), marks, api);
-    let feeds = FeedService::new(feeds.clone(), link.clone(), base.identity());
+    let feeds = FeedService::new(feeds.clone(), base.identity());
     let routes = tonic::service::Routes::new(tikv.replica_reads())
         .add_service(receiver.clone().into_service())
         .add_service(backups.imports.server())

@@ -27,7 +27,6 @@ impl Receiver {
         };
         let disk = Disk::new(dir);
         let engine = Arc::new(LsmEngine::open_inline_on(&disk, &dir.join("engine"), &config).unwrap());
-        engine.set_cluster_level(base::ClusterLevel::NEWEST);
         let snapshots = FileSnapshots::open_on(&disk, &dir.join("snapshots"), ByteSize::mib(8)).unwrap();
         snapshots.attach(&(engine.clone() as Arc<dyn Engine>));
         Receiver { disk, engine, snapshots }

@@ -80,7 +80,6 @@ async fn a_sweep_reads_no_blob_file() {
     for api in [V1Ttl, V2] {
         let dir = tempfile::tempdir().expect("a directory");
         let engine = Arc::new(LsmEngine::open_inline(dir.path(), &EngineConfig::default()).expect("opens"));
-        engine.set_cluster_level(base::ClusterLevel::NEWEST);
         let memory = Arc::new(MemKv::new(
             engine.clone(),
             base::StoreId(1),

@@ -155,7 +155,6 @@ impl Replica {
             ..EngineConfig::default()
         };
         let engine = Arc::new(LsmEngine::open_inline(dir.path(), &config).unwrap());
-        engine.set_cluster_level(base::ClusterLevel::NEWEST);
         let mut driver = Driver::new(Config::default());
         driver.kv = Arc::new(MemKv::new(engine.clone(), StoreId(1), vec![memory::region(1, b"", b"")]));
         Replica {

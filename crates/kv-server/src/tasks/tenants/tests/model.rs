@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use pd::cluster::usage::{Layout, UsageReports};
+use pd::cluster::usage::UsageReports;
 use proto::ferrite_tenant::Grant;
 use proto::ferrite_tenant::grant::Scope;
 use proto::keyspacepb::KeyspaceMeta;
@@ -71,12 +71,7 @@ impl World {
     }
 
     fn deliver(&mut self, report: SyncRequest) -> SyncResponse {
-        let layout = Layout {
-            stores: STORES,
-            replicas: 3,
-            has_region_reports: true,
-        };
-        self.pd.follow(&self.policy, &self.keyspaces, layout);
+        self.pd.follow(&self.policy, &self.keyspaces, STORES);
         self.pd.retain_stores(self.now, |_| true);
         self.pd.sync(self.now, report)
     }

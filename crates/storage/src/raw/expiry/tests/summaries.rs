@@ -69,7 +69,6 @@ impl Store {
             ..EngineConfig::default()
         };
         let engine = Arc::new(LsmEngine::open_inline(dir.path(), &config).unwrap());
-        engine.set_cluster_level(base::ClusterLevel::NEWEST);
         let kv = Arc::new(MemKv::new(engine.clone(), StoreId(1), vec![memory::region(1, b"", b"")]));
         Store {
             raw: Raw::new(kv.clone(), api),
