@@ -129,7 +129,7 @@ fn builds(arguments: &[String]) -> Vec<(Profile, &'static [&'static str])> {
 fn help(arguments: &[String]) -> Result<bool> {
     let mut command = match arguments[0].as_str() {
         "placement" => return Ok(usage("placement [STORES REGIONS]")),
-        "thumbnails" => return Ok(usage("thumbnails [images] [sources] [gifs] [load] [soak] [allocators]")),
+        "thumbnails" => return Ok(usage("thumbnails [images] [sources] [gifs] [load] [soak]")),
         "build-cache" => {
             let mut python = Command::new("python3");
             python

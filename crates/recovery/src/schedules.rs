@@ -4,7 +4,7 @@ mod commands;
 
 use std::time::Duration;
 
-use base::{ClusterLevel, runtime};
+use base::{runtime};
 use client::Pd;
 use proto::ferrite_agent::backup_schedules_client::BackupSchedulesClient;
 use proto::ferrite_agent::{
@@ -158,13 +158,6 @@ impl Link {
             self.edit(name, edit::Kind::SetPaused(false)).await?;
         }
         Ok(())
-    }
-
-    /// Like [`Link::connect`], and also returns the cluster level.
-    pub async fn open(site: &Site) -> Result<(Link, ClusterLevel)> {
-        let link = Link::connect(site).await?;
-        let level = link.pd().cluster_level().await?;
-        Ok((link, level))
     }
 
     async fn call<T>(&self, call: impl AsyncFn(Channel) -> Result<Response<T>, Status>) -> Result<T> {

@@ -74,7 +74,6 @@ impl BackupService {
         let slot = self.slot().await?;
         let source = self.load(&slot, stored, request.keep_file).await?;
         let (importer, cf) = (self.parts.importer.clone(), raw_cf(span.family()));
-        let txn = self.parts.txn.clone();
         let filter = Filter {
             api: self.parts.api,
             span,

@@ -99,7 +99,7 @@ impl Credentials {
         }
         let mut site = config.site()?;
         site.options.tls = next.contents();
-        let (link, _) = Link::open(&site).await?;
+        let link = Link::connect(&site).await?;
         // This requires the admin role, and changes nothing, because no run has this ID.
         link.report(&Report::new(0, Outcome::Running)).await?;
         self.replace(next)?;

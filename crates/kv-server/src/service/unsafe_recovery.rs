@@ -23,7 +23,7 @@ use prost::Message;
 use proto::ferrite_raft::Cause;
 use proto::ferrite_rescue::rescue_server::{Rescue, RescueServer};
 use proto::ferrite_rescue::{
-    DigestAnswer, DigestRequest, FamilyDigest, GoOnAllAnswer, GoOnAllRequest, GoOnAnswer, GoOnRequest, GoOnStep, Ledger,
+    DigestAnswer, DigestRequest, FamilyDigest, GoOnAllAnswer, GoOnAllRequest, GoOnAnswer, GoOnStep, Ledger,
     LedgerRequest, RegionFacts, ReportAnswer, ReportRequest, ResolveForkRequest, ScanReplicaAnswer, ScanReplicaRequest,
 };
 use proto::metapb::StoreState;
@@ -209,22 +209,6 @@ impl Rescue for UnsafeRecoveryService {
             )));
         }
         Ok(Response::new(self.marks.ledger().0))
-    }
-
-    async fn go_on(&self, request: Request<GoOnRequest>) -> Result<Response<GoOnAnswer>, Status> {
-        let request = request.into_inner();
-        let batch = GoOnAllRequest {
-            cluster_id: request.cluster_id,
-            lost_stores: request.lost_stores,
-            quarantines: request.quarantines,
-            steps: vec![GoOnStep {
-                region_id: request.region_id,
-                above: request.above,
-                rolls_back: request.rolls_back,
-            }],
-        };
-        let refused = self.execute(batch).await?.concat();
-        Ok(Response::new(GoOnAnswer { refused }))
     }
 
     async fn go_on_all(&self, request: Request<GoOnAllRequest>) -> Result<Response<GoOnAllAnswer>, Status> {

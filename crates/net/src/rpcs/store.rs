@@ -40,7 +40,6 @@ pub(super) const SERVICES: &[Service] = &[
     ]),
     ("ferrite_rescue.Rescue", &[
         rpc("Report", Admin,  Denied,   Unlogged),
-        rpc("GoOn",   Admin,  Denied,   Rare(message::<ferrite_rescue::GoOnRequest>, message::<ferrite_rescue::GoOnAnswer>)),
         rpc("GoOnAll", Admin, Denied,
             Rare(message::<ferrite_rescue::GoOnAllRequest>, message::<ferrite_rescue::GoOnAllAnswer>)),
         rpc("Digest", Admin,  Denied,   Unlogged),

@@ -439,7 +439,7 @@ mod tests {
     fn a_failure_of_the_store_is_not_retried_as_a_conflict() {
         let failed = client::Error::Aborted {
             start_ts: Ts(1),
-            message: "storage engine failed".into(),
+            message: client::ErrorCode::StoreFailure.attach("storage engine failed"),
         };
         assert!(matches!(Abort::from(failed), Abort::Failed(Error::Unavailable(_))));
     }

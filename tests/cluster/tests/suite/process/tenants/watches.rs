@@ -102,8 +102,7 @@ async fn only_the_continuous_backup_of_an_admin_watches_a_disabled_keyspace() {
     must_end(ended, "keyspace `shop` is disabled").await;
     for (client, follower, name, is_served) in [
         (&admin, Follower::Backup, "", true),
-        // What a follower of release 0.3.0 sends.
-        (&admin, Follower::None, "backup follow", true),
+        (&admin, Follower::None, "backup follow", false),
         (&admin, Follower::None, "", false),
         (&admin, Follower::Standby, "standby", false),
         (&other, Follower::Backup, "backup follow", false),
