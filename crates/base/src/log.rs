@@ -27,7 +27,7 @@ static QUEUE: OnceLock<Queue> = OnceLock::new();
 const QUEUE_BYTES_MAX: usize = 4 << 20;
 
 /// These log only warnings and errors, unless the filter names them.
-const LIBRARIES: [&str; 3] = ["lsm_tree", "raft_engine", "pprof"];
+const LIBRARIES: [&str; 2] = ["raft_engine", "pprof"];
 
 /// The format of log lines.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]

@@ -104,11 +104,6 @@ pub trait Engine: Send + Sync + fmt::Debug + 'static {
     /// newest version, because [dead ranges](Cursor::pass_dead_ranges) ignore what it drops.
     fn set_filter(&self, cf: Cf, filter: Filter);
 
-    /// Compaction filters always see only pairs that are live.
-    fn filters_only_live_pairs(&self) -> bool {
-        true
-    }
-
     /// The corrupt ranges that reads, compactions and the scrub have found since the engine was opened, except for those
     /// that were deleted. Cheap while there are none.
     ///
@@ -169,11 +164,6 @@ pub trait Engine: Send + Sync + fmt::Debug + 'static {
     /// Reports the ranges whose size may have changed. An engine without it must be polled.
     fn change_watch(&self) -> Option<&crate::ChangeWatch> {
         None
-    }
-
-    /// Returns the name in status reports.
-    fn name(&self) -> &'static str {
-        "lsm"
     }
 }
 

@@ -113,6 +113,7 @@ fn a_killed_command_is_finished_by_its_repetition() {
 }
 
 #[test]
+#[ignore = "slow: checks the simulator itself"]
 fn every_injected_bug_is_found() {
     for (bug, steps, symptom) in BUGS {
         let [sound, broken] = [None, Some(*bug)].map(|injected| {

@@ -4,7 +4,7 @@ mod commands;
 
 use std::time::Duration;
 
-use base::{runtime};
+use base::runtime;
 use client::Pd;
 use proto::ferrite_agent::backup_schedules_client::BackupSchedulesClient;
 use proto::ferrite_agent::{

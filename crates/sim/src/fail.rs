@@ -232,10 +232,6 @@ impl Engine for Failing<dyn Engine> {
     fn disk_bytes(&self) -> u64 {
         self.inner.disk_bytes()
     }
-
-    fn name(&self) -> &'static str {
-        self.inner.name()
-    }
 }
 
 impl<D: RaftLog> RaftLog for Failing<D> {

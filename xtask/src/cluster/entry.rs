@@ -75,7 +75,12 @@ pub fn run(only: &[Suite]) -> Result<bool> {
             Suite::Rust => {
                 let runner = format!("target.'cfg(all())'.runner = [{:?}, {:?}]", script("isolate.py"), ferrite());
                 let mut test = cargo_test(workspace::TIKV_CLIENT_TESTS, Some(&runner));
-                test.args(["txn::whole_api", "raw_api_", "stores_killed_while_clients_write"]);
+                test.args([
+                    "--include-ignored",
+                    "txn::whole_api",
+                    "raw_api_",
+                    "stores_killed_while_clients_write",
+                ]);
                 output::stage(&mut report, "TiKV's Rust client", &mut test);
             }
             Suite::Tidb => report.stage("TiDB", || stage::run(&mut isolated(&clients::tidb_command(TIDB_TESTS)?))),

@@ -22,9 +22,15 @@ pub fn run(args: &super::Args, seconds: u32) -> Result<bool> {
     let seed = seed::choose(&mut report, args.seed.map(u64::from));
     for (package, tests) in SERVICES {
         let mut test = workspace::cargo(&["test", "--locked", "--package", package, "--package", workspace::FEATURES]);
-        test.args(["--test", tests, "model::what_was_purged_stays_purged"])
-            .env("PURGE_MODEL_SEED", seed.to_string())
-            .env("PURGE_MODEL_SECONDS", seconds.to_string());
+        test.args([
+            "--test",
+            tests,
+            "--",
+            "--include-ignored",
+            "model::what_was_purged_stays_purged",
+        ])
+        .env("PURGE_MODEL_SEED", seed.to_string())
+        .env("PURGE_MODEL_SECONDS", seconds.to_string());
         output::stage(&mut report, package, &mut test);
     }
     Ok(report.finish())

@@ -303,6 +303,7 @@ fn a_truncated_file_is_reported_at_startup() {
 
 /// The second half of each run has blob files and dictionaries. `FERRITE_FLIP_SEEDS` sets the number of seeds.
 #[test]
+#[ignore = "slow: further rounds of random faults"]
 fn random_bit_flips_never_cause_a_wrong_read_or_stop_the_engine() {
     let seeds = std::env::var("FERRITE_FLIP_SEEDS").map_or(3, |seeds| seeds.parse().unwrap());
     for mut fixture in (0..seeds).flat_map(Fixture::both) {

@@ -50,6 +50,7 @@ fn kill_during_key_rotations_leaves_a_prefix() {
 }
 
 #[test]
+#[ignore = "slow: further rounds of random faults"]
 fn kill_during_parallel_compactions_leaves_a_prefix() {
     let dir = tempfile::tempdir().unwrap();
     parallel_writer::interrupt_and_check(dir.path(), rounds(6), || {}, || {});

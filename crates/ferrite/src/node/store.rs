@@ -227,7 +227,6 @@ fn store_report(raft: &RaftStore, address: &str, api_version: ApiVersion, dir: &
     StoreReport {
         id: raft.store_id().0,
         address: address.to_owned(),
-        engine: raft.engine().name(),
         api_version,
         regions: regions as u64,
         leaders: leaders as u64,

@@ -76,7 +76,6 @@ pub struct PdReport {
 pub struct StoreReport {
     pub id: u64,
     pub address: String,
-    pub engine: &'static str,
     pub api_version: ApiVersion,
     /// The number of regions with a peer on this store.
     pub regions: u64,

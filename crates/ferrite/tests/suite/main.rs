@@ -8,4 +8,5 @@ mod features;
 mod hostile;
 mod http_api;
 mod own_client;
+mod rocksdb;
 mod wire;

@@ -23,8 +23,8 @@ use prost::Message;
 use proto::ferrite_raft::Cause;
 use proto::ferrite_rescue::rescue_server::{Rescue, RescueServer};
 use proto::ferrite_rescue::{
-    DigestAnswer, DigestRequest, FamilyDigest, GoOnAllAnswer, GoOnAllRequest, GoOnAnswer, GoOnStep, Ledger,
-    LedgerRequest, RegionFacts, ReportAnswer, ReportRequest, ResolveForkRequest, ScanReplicaAnswer, ScanReplicaRequest,
+    DigestAnswer, DigestRequest, FamilyDigest, GoOnAllAnswer, GoOnAllRequest, GoOnAnswer, GoOnStep, Ledger, LedgerRequest,
+    RegionFacts, ReportAnswer, ReportRequest, ResolveForkRequest, ScanReplicaAnswer, ScanReplicaRequest,
 };
 use proto::metapb::StoreState;
 use raftstore::data::digest;

@@ -57,6 +57,7 @@ fn elastic_seeds_are_deterministic() {
 }
 
 #[test]
+#[ignore = "slow: checks the simulator itself"]
 fn apps_seeds_are_deterministic() {
     must_be_deterministic(Workload::Apps);
 }

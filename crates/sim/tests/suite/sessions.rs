@@ -60,6 +60,7 @@ fn failover_after_a_crash_is_no_slower() {
 }
 
 #[test]
+#[ignore = "slow: an average over many seeds"]
 fn failover_after_a_quick_restart_is_no_slower() {
     must_fail_over_as_fast(|world, store| {
         world.crash(store);
@@ -68,6 +69,7 @@ fn failover_after_a_quick_restart_is_no_slower() {
 }
 
 #[test]
+#[ignore = "slow: an average over many seeds"]
 fn failover_of_one_stuck_region_is_no_slower() {
     must_fail_over_as_fast(|world, store| world.stall_peer(store, REGION));
 }
@@ -78,6 +80,7 @@ fn failover_from_a_store_that_cannot_send_is_no_slower() {
 }
 
 #[test]
+#[ignore = "slow: an average over many seeds"]
 fn failover_from_a_store_that_cannot_receive_is_no_slower() {
     must_fail_over_as_fast(|world, store| world.network.cut_one_way(&others(store), &[Node::Store(store)]));
 }

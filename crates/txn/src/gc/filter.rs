@@ -53,10 +53,7 @@ impl GcFilter {
 
 /// Makes the compactions of `engine` drop garbage up to `safe_point`. The store must already reject older reads.
 pub fn install_compaction_filter(engine: &dyn Engine, safe_point: SafePoints) {
-    // A deleted version would make the filter drop an older one that was restored. The worker then collects everything.
-    if engine.filters_only_live_pairs() {
-        engine.set_filter(Cf::Write, std::sync::Arc::new(move || garbage_records(safe_point.clone())));
-    }
+    engine.set_filter(Cf::Write, std::sync::Arc::new(move || garbage_records(safe_point.clone())));
 }
 
 /// Returns a predicate for the pairs of `cf`, with engine keys, that a replica may drop locally. Replicas differ only in those

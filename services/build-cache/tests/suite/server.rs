@@ -501,6 +501,7 @@ fn acknowledged_blobs_survive_kills() {
 
 /// Killing the process does not lose the page cache.
 #[test]
+#[ignore = "slow: a model, repeated kills, or waits for timeouts"]
 fn acknowledged_blobs_survive_kills_without_fsync() {
     run_kill_test("never", 4);
 }

@@ -377,6 +377,7 @@ async fn keys(client: &client::RawClient, prefix: &str) -> usize {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: a model, repeated kills, or waits for timeouts"]
 async fn queue_survives_a_kill_and_orphaned_chunks_are_swept() {
     let mut cluster = Cluster::one(&[]);
     let site = Site::new(|_| cluster_tier(&cluster, "prefix = \"cache/\"\nparallel = 1\n"));

@@ -72,6 +72,7 @@ fn start(cluster: &Cluster, options: &str) -> Proxy {
 }
 
 #[test]
+#[ignore = "slow: a model, repeated kills, or waits for timeouts"]
 fn plain_clients_use_a_cluster_through_a_reshard_and_a_masters_death() {
     let mut cluster = cluster(3, 1);
     // Only redirections and failures trigger a refresh.

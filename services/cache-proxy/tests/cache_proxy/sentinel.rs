@@ -123,6 +123,7 @@ fn cursors_stay_with_the_master() {
 
 /// The old master stays up and keeps acknowledging writes, and the proxy never polls, so only an event can move it.
 #[test]
+#[ignore = "slow: a model, repeated kills, or waits for timeouts"]
 fn a_planned_failover_is_followed_despite_a_hung_and_a_stale_sentinel() {
     let old = redis_with(&["--repl-diskless-sync-delay", "0"]);
     let new = redis_with(&["--replicaof", "127.0.0.1", &old.port.to_string()]);

@@ -17,6 +17,7 @@ fn keys() -> Vec<Vec<u8>> {
 }
 
 #[test]
+#[ignore = "slow: a model, repeated kills, or waits for timeouts"]
 fn every_hash_and_distribution_finds_what_twemproxy_wrote() {
     let servers = [redis(), redis(), redis()];
     assert_eq!(Hash::ALL.len(), 12, "twemproxy 0.5.0 has 12 hashes");

@@ -49,6 +49,7 @@ fn have_arrived(count: usize) -> impl Fn(&Server, usize) -> bool {
 }
 
 #[test]
+#[ignore = "slow: a model, repeated kills, or waits for timeouts"]
 fn a_page_of_new_images_loads_with_the_default_limits() {
     assert_eq!(burst("", 100, 0, have_arrived(100)), [200; 100]);
 }

@@ -298,6 +298,7 @@ fn hdr_is_tone_mapped_in_every_format() {
 }
 
 #[test]
+#[ignore = "slow: a model, repeated kills, or waits for timeouts"]
 fn layered_jpeg_xl_decodes_within_the_memory_limit() {
     let Some(fixture) = Fixture::new(&["jxl_from_tree"]) else {
         return;
@@ -418,6 +419,7 @@ fn libvips_reads_every_output_format() {
 }
 
 #[test]
+#[ignore = "slow: a model, repeated kills, or waits for timeouts"]
 fn corrupt_files_of_every_decoder_do_not_panic() {
     let Some(fixture) = Fixture::new(&["tiffcp"]) else { return };
     let files = [

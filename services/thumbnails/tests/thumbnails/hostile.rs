@@ -152,6 +152,7 @@ fn decompression_bombs_are_rejected_from_their_header() {
 }
 
 #[test]
+#[ignore = "slow: a model, repeated kills, or waits for timeouts"]
 fn phone_photos_fit_in_the_default_memory() {
     let config = Config::default();
     let defaults = service::defaults(&config);
@@ -215,6 +216,7 @@ fn files_with_false_headers_fail_in_the_decoder() {
 
 /// Randomly corrupts valid files of each format. The outcome is a result or an error, never a panic.
 #[test]
+#[ignore = "slow: a model, repeated kills, or waits for timeouts"]
 fn corrupt_files_never_panic() {
     let picture = quarters(24, 16);
     let mut state = 0x9e37_79b9_u32;
@@ -259,6 +261,7 @@ fn corrupt_files_never_panic() {
 }
 
 #[test]
+#[ignore = "slow: a model, repeated kills, or waits for timeouts"]
 fn rejecting_bombs_does_not_grow_server_memory() {
     let folder = tempfile::tempdir().expect("a directory");
     let write = |name: &str, bytes: &[u8]| {
@@ -287,6 +290,7 @@ fn rejecting_bombs_does_not_grow_server_memory() {
 
 /// Inflated data is never held in full: rows beyond the declared height are not read, and the profile size is limited.
 #[test]
+#[ignore = "slow: a model, repeated kills, or waits for timeouts"]
 fn inflating_files_do_not_grow_server_memory() {
     let folder = tempfile::tempdir().expect("a directory");
     let files = [

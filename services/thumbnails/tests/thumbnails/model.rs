@@ -141,6 +141,7 @@ impl Service for Thumbnails {
 }
 
 #[test]
+#[ignore = "slow: a model, repeated kills, or waits for timeouts"]
 fn what_was_purged_stays_purged() {
     purge_model::run::<Thumbnails>();
 }

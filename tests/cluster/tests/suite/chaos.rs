@@ -158,6 +158,7 @@ fn power_cut() {
 }
 
 #[test]
+#[ignore = "slow: a campaign that occupies the machine"]
 fn disk_full() {
     on_a_disk("FERRITE_CHAOS_FULL", SMALL_DISK_MIB, DiskFull, 2);
 }

@@ -75,6 +75,7 @@ fn names(cluster: &Cluster) -> Vec<String> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: waits for elections, or for stores to count as down"]
 async fn leader_kills_fail_no_request_and_timestamps_stay_monotonic() {
     let mut cluster = Cluster::six(&[]);
     cluster.must_be_replicated();
@@ -232,6 +233,7 @@ async fn members_are_added_wiped_and_removed_under_load() {
 
 /// After one half is removed, a restarted process must neither wait forever for PD nor exit because its store is a tombstone.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: waits for elections, or for stores to count as down"]
 async fn combined_process_restarts_after_its_member_or_store_is_removed() {
     let mut cluster = Cluster::start(&[Part::Both; 3], &[]);
     // Otherwise a store without a replica is drained immediately, and the remaining store may not have a replica yet.

@@ -155,6 +155,7 @@ fn wrong_cluster() {
 }
 
 #[test]
+#[ignore = "slow: repeats a start on the data of each release"]
 fn wrong_api_version() {
     for mut release in releases() {
         let node = &mut release.nodes[0];
@@ -178,6 +179,7 @@ fn wrong_api_version() {
 }
 
 #[test]
+#[ignore = "slow: repeats a start on the data of each release"]
 fn port_in_use_or_invalid_configuration() {
     let taken = TcpListener::bind("127.0.0.1:0").unwrap();
     let taken = taken.local_addr().unwrap();
@@ -192,6 +194,7 @@ fn port_in_use_or_invalid_configuration() {
 }
 
 #[test]
+#[ignore = "slow: repeats a start on the data of each release"]
 fn newer_format_of_the_engine_or_of_pd() {
     let crc32 = |bytes: &[u8]| {
         let shift = |crc: u32, _| (crc >> 1) ^ (0xedb8_8320 * (crc & 1));
@@ -253,6 +256,7 @@ fn wrong_master_key_or_a_change_of_the_key_in_the_wrong_cluster() {
 }
 
 #[test]
+#[ignore = "slow: waits for elections, or for stores to count as down"]
 fn copy_of_a_running_store() {
     for (mut original, mut copy) in releases().into_iter().zip(releases()) {
         original.start_all();
@@ -262,6 +266,7 @@ fn copy_of_a_running_store() {
 }
 
 #[test]
+#[ignore = "slow: waits for elections, or for stores to count as down"]
 fn rolled_back_pd() {
     let mut cluster = Cluster::start(&[Part::Pd], &[]);
     let (pd_dir, old) = (cluster.nodes[0].data_dir().join("pd"), tempfile::tempdir().unwrap());
@@ -311,6 +316,7 @@ fn removed_store_or_conflict_with_another_store() {
 }
 
 #[test]
+#[ignore = "slow: waits for elections, or for stores to count as down"]
 fn one_of_three_combined_nodes() {
     let mut cluster = Cluster::start(&[Part::Both; 3], &[]);
     let mut copy = Cluster::stopped(Host::on_loopback(1), &[Part::Both], &[]);

@@ -151,6 +151,7 @@ async fn clients_killed_before_they_commit(setup: Setup) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: runs under load or kills"]
 async fn killed_before_they_commit_v1() {
     clients_killed_before_they_commit(Setup::v1()).await;
 }

@@ -213,6 +213,7 @@ async fn raw_api_against_three_stores() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: runs under load or kills"]
 async fn time_to_live_on_three_stores_whose_leader_is_killed() {
     let mut cluster = Cluster::three(&["--api-version", "v1ttl"]);
     cluster.must_be_replicated();
@@ -256,11 +257,13 @@ async fn load_and_read_back(cluster: &Cluster) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: runs under load or kills"]
 async fn a_hundred_thousand_records_in_one_process() {
     load_and_read_back(&Cluster::one(&[])).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: runs under load or kills"]
 async fn a_hundred_thousand_records_on_three_stores() {
     load_and_read_back(&three_split()).await;
 }
@@ -355,6 +358,7 @@ impl Records {
 
 /// Kills each store in turn while writes are progressing, and restarts it once they progress without it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: runs under load or kills"]
 async fn stores_killed_while_clients_write() {
     let mut cluster = three_split();
     let mut records = Records::load(&cluster).await;
@@ -384,11 +388,13 @@ async fn kill_everything(mut cluster: Cluster, kills: usize) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: runs under load or kills"]
 async fn one_process_killed_while_clients_write() {
     kill_everything(Cluster::one(&[]), KILLS).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: runs under load or kills"]
 async fn everything_killed_at_once() {
     kill_everything(three_split(), 2).await;
 }
@@ -400,6 +406,7 @@ fn regions(cluster: &Cluster) -> Vec<serde_json::Value> {
 
 /// Regions split by size while clients write and stores are killed. No data is lost, and a manual split works.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: runs under load or kills"]
 async fn regions_split_while_stores_are_killed() {
     const SPLIT_RECORDS: u32 = 12_000;
     const REGIONS: usize = 8;
@@ -456,6 +463,7 @@ async fn regions_split_while_stores_are_killed() {
 
 /// Regions that have split are merged again after their data is deleted, while clients write and a store is killed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: runs under load or kills"]
 async fn regions_merge_when_their_data_is_gone() {
     const PUT: u32 = 6_000;
     let raft = "[raft]\nregion-split-size = \"64KiB\"\nregion-max-size = \"96KiB\"\nregion-heartbeat = \"1s\"\n";

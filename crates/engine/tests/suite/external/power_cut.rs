@@ -33,7 +33,7 @@ fn power_cut_leaves_a_prefix() {
 
 /// The writer also rotates master keys and data keys, and retires them.
 #[test]
-#[ignore = "requires root; `cargo xtask test` runs it"]
+#[ignore = "slow: further rounds of random faults; requires root; `cargo xtask test` runs it"]
 fn power_cut_during_key_rotations_leaves_a_prefix() {
     must_leave_a_prefix(true);
 }
@@ -69,7 +69,7 @@ fn must_leave_a_prefix(is_encrypted: bool) {
 }
 
 #[test]
-#[ignore = "requires root; `cargo xtask test` runs it"]
+#[ignore = "slow: further rounds of random faults; requires root; `cargo xtask test` runs it"]
 fn power_cut_during_parallel_compactions_leaves_a_prefix() {
     let Some(disk) = Disk::maybe_create() else { return };
     parallel_writer::interrupt_and_check(&disk.data(), cuts(), || disk.lose_power(), || disk.remount());
@@ -131,7 +131,7 @@ fn full_disk_rejects_writes_until_space_is_freed() {
 }
 
 #[test]
-#[ignore = "requires root; `cargo xtask test` runs it"]
+#[ignore = "slow: further rounds of random faults; requires root; `cargo xtask test` runs it"]
 fn deleting_a_range_recovers_a_full_disk() {
     let Some(disk) = Disk::maybe_create() else { return };
     let ballast = File::create(disk.mount.join("ballast")).unwrap();

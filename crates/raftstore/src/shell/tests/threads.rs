@@ -72,10 +72,6 @@ impl Engine for BlockingEngine {
     fn disk_bytes(&self) -> u64 {
         self.engine.disk_bytes()
     }
-
-    fn name(&self) -> &'static str {
-        self.engine.name()
-    }
 }
 
 /// Starts a put on the leader of the key's region.

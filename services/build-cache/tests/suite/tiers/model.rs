@@ -183,6 +183,7 @@ impl Service for BuildCache {
 }
 
 #[test]
+#[ignore = "slow: a model, repeated kills, or waits for timeouts"]
 fn what_was_purged_stays_purged() {
     purge_model::run::<BuildCache>();
 }

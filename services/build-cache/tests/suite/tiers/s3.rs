@@ -46,6 +46,7 @@ fn a_send_that_arrives_after_a_purge_is_not_served_and_can_be_replaced() {
 
 /// The transfer takes twelve timeouts, and one without progress would fail after nine.
 #[test]
+#[ignore = "slow: a model, repeated kills, or waits for timeouts"]
 fn a_send_times_out_only_if_it_makes_no_progress() {
     let servers = [40, 60_000].map(|pause_ms| {
         let bucket = Bucket::start(Fault::Uplink(Duration::from_millis(pause_ms)));

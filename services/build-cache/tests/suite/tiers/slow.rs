@@ -17,6 +17,7 @@ use crate::tiers::{Site, keys, tier_stat};
 const CHUNK: usize = 1 << 20;
 
 #[test]
+#[ignore = "slow: a model, repeated kills, or waits for timeouts"]
 fn clients_do_not_wait_for_the_timeout_of_a_stalled_tier() {
     let stalled = TcpListener::bind("127.0.0.1:0").expect("listens");
     let addr = stalled.local_addr().expect("bound");
@@ -32,6 +33,7 @@ fn clients_do_not_wait_for_the_timeout_of_a_stalled_tier() {
 
 /// Opening a FIFO blocks like a call on a mount that hangs.
 #[test]
+#[ignore = "slow: a model, repeated kills, or waits for timeouts"]
 fn a_directory_that_hangs_does_not_take_the_threads_of_the_store() {
     let site = Site::new(|dir| super::folder("read")(dir) + "timeout = \"300ms\"\n[server]\nthreads = 1\nblocking-threads = 4\n");
     let server = &site.server("a");
@@ -129,6 +131,7 @@ async fn assert_purges_reject_earlier_blobs(tier: &Ferrite) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: a model, repeated kills, or waits for timeouts"]
 async fn interrupted_and_late_sends_leave_the_cluster_intact() {
     let cluster = Cluster::one(&["--api-version", "v2"]);
     for (prefix, ttl) in [("kept/", 0), ("expiring/", 3600)] {

@@ -154,6 +154,7 @@ fn every_command_on_raw_records_matches_redis() {
 
 /// `SEEDS=FIRST..END` runs other seeds, or more of them.
 #[test]
+#[ignore = "slow: a model, repeated kills, or waits for timeouts"]
 fn random_commands_of_all_types_match_redis() {
     let (rig, server) = (Rig::start(), redis());
     let proxy = rig.proxy();
@@ -165,6 +166,7 @@ fn random_commands_of_all_types_match_redis() {
 }
 
 #[test]
+#[ignore = "slow: a model, repeated kills, or waits for timeouts"]
 fn random_pipelines_on_raw_records_match_redis() {
     // Each `@` becomes a random key. All times are absolute, so the replies do not depend on the clock.
     const READS: &[&str] = &[

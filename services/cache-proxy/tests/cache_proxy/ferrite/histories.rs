@@ -168,6 +168,7 @@ impl Worker {
 }
 
 #[test]
+#[ignore = "slow: a model, repeated kills, or waits for timeouts"]
 fn transfers_through_three_proxies_are_serializable() {
     let rig = Rig::start();
     let proxies = [rig.proxy(), rig.proxy(), rig.proxy()];

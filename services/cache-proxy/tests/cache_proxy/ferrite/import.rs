@@ -119,6 +119,7 @@ fn expiring_keys_are_no_change_and_keyspace_events_are_copied() {
 }
 
 #[test]
+#[ignore = "slow: a model, repeated kills, or waits for timeouts"]
 fn a_source_that_keeps_changing_is_not_verified() {
     let rig = Rig::start();
     let proxy = rig.proxy();

@@ -12,6 +12,7 @@ pub const ACCOUNTS: usize = 120;
 pub const BALANCE: u64 = 1000;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: a backup scenario on real clusters"]
 async fn a_full_backup_and_two_increments_restore_the_exact_total() {
     let (mut cluster, backups) = (Cluster::three(&[]), Backups::new());
     cluster.must_be_replicated();

@@ -126,6 +126,7 @@ async fn a_range_is_backed_up_and_restored_under_another_prefix() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[ignore = "slow: a backup scenario on real clusters"]
 async fn encrypted_tables_are_exchanged_with_rocksdb() {
     if !oracle::is_installed() {
         return;

@@ -58,6 +58,7 @@ async fn end_of_watch(clients: &Clients, checkpoint: Ts) -> WatchError {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[ignore = "slow: a backup scenario on real clusters"]
 async fn jumps_are_breaks_and_survive_the_loss_of_pd_with_the_safe_point() {
     let minutes_after = |ts: Ts, minutes: u64| Ts::compose(ts.physical_ms() + minutes * 60_000, 0);
     let mut cluster = Cluster::one(&[]);
@@ -103,6 +104,7 @@ async fn jumps_are_breaks_and_survive_the_loss_of_pd_with_the_safe_point() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[ignore = "slow: a backup scenario on real clusters"]
 async fn times_and_lags_follow_the_clock_after_a_recovery_of_pd() {
     let (start, mut source, target) = (WallTime::now(), Cluster::one(&[]), Cluster::one(&[]));
     Clients::of(&source).await.commit(&[("old", Some("paid"))]).await;

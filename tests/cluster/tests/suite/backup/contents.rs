@@ -7,6 +7,7 @@ use client::Ttl;
 use super::*;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[ignore = "slow: a backup scenario on real clusters"]
 async fn a_restore_replaces_only_its_range_and_requires_yes() {
     let (cluster, backups) = (Cluster::one(&[]), Backups::new());
     let (clients, url) = (Clients::of(&cluster).await, backups.at("range"));
@@ -34,6 +35,7 @@ async fn a_restore_replaces_only_its_range_and_requires_yes() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[ignore = "slow: a backup scenario on real clusters"]
 async fn a_region_larger_than_a_file_is_written_in_several() {
     let (cluster, backups) = (Cluster::one(&[]), Backups::new());
     let (clients, url) = (Clients::of(&cluster).await, backups.at("large"));

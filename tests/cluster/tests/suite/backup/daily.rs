@@ -52,6 +52,7 @@ async fn broken_chains_are_reported_and_pruning_keeps_whole_ones() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[ignore = "slow: a backup scenario on real clusters"]
 async fn a_backup_is_private_monitored_and_never_silently_empty() {
     let (cluster, backups) = (Cluster::one(&[]), Backups::new());
     let (clients, url, node) = (Clients::of(&cluster).await, backups.at("full"), &cluster.nodes[0]);
@@ -92,6 +93,7 @@ async fn a_backup_is_private_monitored_and_never_silently_empty() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[ignore = "slow: a backup scenario on real clusters"]
 async fn a_chain_is_restored_under_another_prefix() {
     let (cluster, backups) = (Cluster::one(&[]), Backups::new());
     let (clients, full, next) = (Clients::of(&cluster).await, backups.at("full"), backups.at("next"));
@@ -117,6 +119,7 @@ async fn a_chain_is_restored_under_another_prefix() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[ignore = "slow: a backup scenario on real clusters"]
 async fn a_keyspace_is_restored_into_another_one() {
     let (cluster, backups) = (Cluster::one(&["--api-version", "v2"]), Backups::new());
     let url = backups.at("all");
@@ -142,6 +145,7 @@ async fn a_keyspace_is_restored_into_another_one() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[ignore = "slow: a backup scenario on real clusters"]
 async fn a_backup_of_many_regions_has_sections_and_continues_a_small_one() {
     let (cluster, backups) = (Cluster::one(&[]), Backups::new());
     let clients = Clients::of(&cluster).await;

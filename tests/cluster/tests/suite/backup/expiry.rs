@@ -25,6 +25,7 @@ impl Clients {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[ignore = "slow: a backup scenario on real clusters"]
 async fn backups_files_and_standbys_carry_expiries() {
     let (source, target, backups) = (Cluster::one(&[]), Cluster::one(&[]), Backups::new());
     let (primary, copy) = (Clients::of(&source).await, Clients::of(&target).await);

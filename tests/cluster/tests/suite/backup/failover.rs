@@ -18,6 +18,7 @@ use super::*;
 const KINDS_OF_ROUND: u64 = 5;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: a backup scenario on real clusters"]
 async fn random_times_and_a_promoted_standby_have_the_exact_total() {
     let setting = |name: &str, default: u64| std::env::var(name).map_or(default, |text| text.parse().expect(name));
     let (rounds, seed) = (setting("FERRITE_CHAOS_FAILOVER_ROUNDS", 2), setting("FERRITE_CHAOS_SEED", 1));

@@ -164,6 +164,7 @@ fn has_barrier(cluster: &Cluster) -> bool {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[ignore = "slow: a backup scenario on real clusters"]
 async fn only_the_selected_transactional_keys_change_and_no_transaction_is_torn() {
     let cluster = Cluster::one(&[]);
     let clients = Clients::of(&cluster).await;
@@ -207,6 +208,7 @@ async fn only_the_selected_transactional_keys_change_and_no_transaction_is_torn(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[ignore = "slow: a backup scenario on real clusters"]
 async fn a_keyspace_is_reverted_alone_and_only_to_a_time_that_it_can_reach() {
     let (cluster, backups) = (Cluster::one(&["--api-version", "v2"]), Backups::new());
     must_succeed(&cluster, &["keyspace", "create", "shop"]);
@@ -242,6 +244,7 @@ async fn a_keyspace_is_reverted_alone_and_only_to_a_time_that_it_can_reach() {
 
 /// Each of two stores has the only replica of one region, so a store that is down stops the command at a known step.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: a backup scenario on real clusters"]
 async fn a_flashback_survives_a_crash_of_every_process_at_every_step() {
     const PD: usize = 0;
     let config = tempfile::NamedTempFile::new().unwrap();
@@ -370,6 +373,7 @@ async fn a_flashback_survives_a_crash_of_every_process_at_every_step() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: a backup scenario on real clusters"]
 async fn flashbacks_during_transfers_keep_the_total_while_stores_and_pd_are_killed() {
     let mut cluster = Cluster::three(&[]);
     cluster.must_be_replicated();

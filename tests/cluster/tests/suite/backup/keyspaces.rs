@@ -29,6 +29,7 @@ async fn create(cluster: &Cluster, name: &str) -> Clients {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[ignore = "slow: a backup scenario on real clusters"]
 async fn a_continuous_backup_outlives_a_keyspace_and_brings_it_back() {
     let (cluster, backups) = (Cluster::one(&["--api-version", "v2"]), Backups::new());
     let url = backups.at("all");
@@ -70,6 +71,7 @@ async fn a_continuous_backup_outlives_a_keyspace_and_brings_it_back() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[ignore = "slow: a backup scenario on real clusters"]
 async fn a_migration_from_api_v2_asks_for_the_source_keyspace() {
     let cluster = Cluster::one(&["--api-version", "v2"]);
     must_succeed(&cluster, &["keyspace", "create", "shop"]);
@@ -81,6 +83,7 @@ async fn a_migration_from_api_v2_asks_for_the_source_keyspace() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[ignore = "slow: a backup scenario on real clusters"]
 async fn jobs_on_other_keyspaces_cost_a_tenant_nothing() {
     let (cluster, backups) = (Cluster::one_short(&["--api-version", "v2"]), Backups::new());
     let (url, shop) = (backups.at("all"), create(&cluster, "shop").await);
@@ -156,6 +159,7 @@ async fn back_up_at(cluster: &Cluster, backups: &Backups, url: &str, ts: Ts) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[ignore = "slow: a backup scenario on real clusters"]
 async fn a_restore_counts_what_clients_can_read_and_revives_on_request() {
     let (cluster, backups) = (Cluster::one(&["--api-version", "v2"]), Backups::new());
     let shop = create(&cluster, "shop").await;
@@ -192,6 +196,7 @@ async fn a_restore_counts_what_clients_can_read_and_revives_on_request() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[ignore = "slow: a backup scenario on real clusters"]
 async fn a_backup_offers_nothing_of_a_keyspace_that_was_removed_meanwhile() {
     let (cluster, backups) = (Cluster::one(&["--api-version", "v2"]), Backups::new());
     let (url, shop) = (backups.at("all"), create(&cluster, "shop").await);
@@ -222,6 +227,7 @@ async fn a_backup_offers_nothing_of_a_keyspace_that_was_removed_meanwhile() {
 }
 
 #[test]
+#[ignore = "slow: a backup scenario on real clusters"]
 fn a_stopped_node_does_not_fail_a_change_of_state() {
     let mut cluster = Cluster::start(&[test_cluster::Part::Pd, test_cluster::Part::Store], &["--api-version", "v2"]);
     ctl(&cluster, "keyspace create shop", 0);
@@ -314,6 +320,7 @@ async fn a_whole_cluster_switches_over_and_fails_back() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[ignore = "slow: a backup scenario on real clusters"]
 async fn a_disabled_keyspace_is_restored_as_disabled() {
     let ([old, new], backups) = ([(); 2].map(|()| Cluster::one(&["--api-version", "v2"])), Backups::new());
     create(&old, "shop").await.put_both("key", "kept").await;

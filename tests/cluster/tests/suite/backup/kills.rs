@@ -3,6 +3,7 @@
 use super::*;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: a backup scenario on real clusters"]
 async fn a_restore_continues_when_a_killed_store_returns() {
     let (source, backups) = (Cluster::one(&[]), Backups::new());
     let (original, backup) = (Clients::of(&source).await, backups.at("full"));

@@ -19,6 +19,7 @@ use super::*;
 const ALL_BUT_THE_LAST_DOWNLOAD: usize = 4 * REGIONS - 1;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: a backup scenario on real clusters"]
 async fn a_resumed_restore_notices_changes_since_the_interruption() {
     let Some(s3) = S3::start().await else { return };
     let (source, target, url) = (loaded_cluster().await, Cluster::one_short(&[]), s3.url(SECRET));
@@ -140,6 +141,7 @@ async fn begins_after(connections: &Connections, meanwhile: impl Future<Output =
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[ignore = "slow: a backup scenario on real clusters"]
 async fn an_expired_lease_is_taken_again_only_if_no_job_has_changed_the_keys() {
     let cluster = Cluster::one(&[]);
     let connections = &Connections::new(Clients::of(&cluster).await.txn.pd());
@@ -171,6 +173,7 @@ impl Wake for Woken {
 }
 
 #[tokio::test]
+#[ignore = "slow: a backup scenario on real clusters"]
 async fn a_lease_that_expires_before_its_first_use_is_replaced() {
     let cluster = Cluster::one(&[]);
     let connections = &Connections::new(Clients::of(&cluster).await.txn.pd());

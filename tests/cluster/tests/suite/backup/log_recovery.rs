@@ -41,6 +41,7 @@ fn copy_directory(from: &Path, to: &Path) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[ignore = "slow: a backup scenario on real clusters"]
 async fn no_time_inside_a_restore_or_before_a_recovery_is_offered() {
     let (source, target, backups) = (Cluster::one_short(&[]), Cluster::one_short(&[]), Backups::new());
     let (clients, restored, url) = (Clients::of(&source).await, Clients::of(&target).await, backups.at("all"));
@@ -92,6 +93,7 @@ async fn no_time_inside_a_restore_or_before_a_recovery_is_offered() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[ignore = "slow: a backup scenario on real clusters"]
 async fn a_follower_heals_holes_rollbacks_and_remounts_and_keeps_its_job() {
     let (cluster, backups) = (Cluster::one(&[]), Backups::new());
     let (clients, url, stale) = (Clients::of(&cluster).await, backups.at("all"), backups.at("stale"));
@@ -148,6 +150,7 @@ async fn a_follower_heals_holes_rollbacks_and_remounts_and_keeps_its_job() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[ignore = "slow: a backup scenario on real clusters"]
 async fn a_disabled_raw_feed_and_a_standby_cost_only_their_own_times() {
     let (cluster, other, backups) = (Cluster::one_short(&[]), Cluster::one_short(&[]), Backups::new());
     let (clients, primary, url) = (Clients::of(&cluster).await, Clients::of(&other).await, backups.at("all"));
@@ -183,6 +186,7 @@ async fn a_disabled_raw_feed_and_a_standby_cost_only_their_own_times() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[ignore = "slow: a backup scenario on real clusters"]
 async fn a_follower_survives_the_loss_of_pd_and_times_follow_the_clock() {
     let (mut source, target, backups) = (Cluster::one(&[]), Cluster::one(&[]), Backups::new());
     let url = backups.at("all");

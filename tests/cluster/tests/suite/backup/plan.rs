@@ -6,6 +6,7 @@ use rand::{RngCore, SeedableRng};
 use super::*;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[ignore = "slow: a backup scenario on real clusters"]
 async fn a_restore_needs_a_majority_of_the_replicas() {
     let (mut cluster, backups) = (Cluster::three(&[]), Backups::new());
     cluster.must_be_replicated();
@@ -29,6 +30,7 @@ async fn a_restore_needs_a_majority_of_the_replicas() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[ignore = "slow: a backup scenario on real clusters"]
 async fn space_and_rules_are_checked_before_anything_is_deleted() {
     let (source, backups) = (Cluster::one(&[]), Backups::new());
     let (original, url) = (Clients::of(&source).await, backups.at("full"));
@@ -73,6 +75,7 @@ async fn space_and_rules_are_checked_before_anything_is_deleted() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[ignore = "slow: a backup scenario on real clusters"]
 async fn a_flashback_on_a_full_store_closes_no_keys() {
     let (mut cluster, directory) = (Cluster::one(&[]), Backups::new());
     let clients = Clients::of(&cluster).await;

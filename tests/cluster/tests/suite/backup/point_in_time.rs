@@ -12,6 +12,7 @@ const V2: [&str; 2] = ["--api-version", "v2"];
 
 /// Keeps the default timing of a job's progress reports.
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[ignore = "slow: a backup scenario on real clusters"]
 async fn an_encrypted_log_restores_every_time_across_flashbacks_range_deletions_and_ingestions() {
     let (source, target, backups) = (Cluster::one(&[]), Cluster::one(&[]), Backups::new());
     let (clients, restored) = (Clients::of(&source).await, Clients::of(&target).await);
@@ -98,6 +99,7 @@ async fn an_encrypted_log_restores_every_time_across_flashbacks_range_deletions_
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[ignore = "slow: a backup scenario on real clusters"]
 async fn a_follower_outlives_its_stores_and_notices_a_lost_or_foreign_log() {
     let (config, backups) = (tempfile::NamedTempFile::new().unwrap(), Backups::new());
     std::fs::write(&config, "[pd]\nreplicas = 1\n").unwrap();
@@ -144,6 +146,7 @@ async fn a_follower_outlives_its_stores_and_notices_a_lost_or_foreign_log() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[ignore = "slow: a backup scenario on real clusters"]
 async fn the_window_is_enforced_and_follows_pruning_and_lost_files() {
     let (cluster, backups) = (Cluster::one_short(&[]), Backups::new());
     let (clients, url) = (Clients::of(&cluster).await, backups.at("all"));
@@ -238,6 +241,7 @@ async fn the_window_is_enforced_and_follows_pruning_and_lost_files() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[ignore = "slow: a backup scenario on real clusters"]
 async fn a_stopped_follower_holds_gc_and_is_reported_until_it_is_forgotten() {
     let (source, target, backups) = (Cluster::one_short(&V2), Cluster::one_short(&V2), Backups::new());
     let (default, url) = (Clients::of_keyspace(&source, "DEFAULT").await, backups.at("all"));
@@ -300,6 +304,7 @@ pub fn restore<'a>(from: &'a str, time: &'a str, args: &[&'a str]) -> Vec<&'a st
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[ignore = "slow: a backup scenario on real clusters"]
 async fn a_restore_sorts_again_what_a_restarted_store_has_lost() {
     let (cluster, backups) = (Cluster::start(&[Part::Pd, Part::Store], &[]), Backups::new());
     let (clients, url) = (Clients::of(&cluster).await, backups.at("all"));

@@ -52,6 +52,7 @@ async fn a_bad_file_is_named_and_nothing_is_changed() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[ignore = "slow: a backup scenario on real clusters"]
 async fn an_increment_is_rejected_if_it_would_miss_changes() {
     let (cluster, backups) = (Cluster::one(&[]), Backups::new());
     let clients = Clients::of(&cluster).await;

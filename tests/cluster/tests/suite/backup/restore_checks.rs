@@ -17,6 +17,7 @@ pub async fn has_open_restore(clients: &Clients) -> bool {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[ignore = "slow: a backup scenario on real clusters"]
 async fn a_restore_counts_the_live_pairs_before_it_deletes() {
     let (cluster, backups) = (Cluster::one(&["--api-version", "v2"]), Backups::new());
     let (clients, full, next) = (
@@ -73,6 +74,7 @@ async fn a_restore_counts_the_live_pairs_before_it_deletes() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[ignore = "slow: a backup scenario on real clusters"]
 async fn jobs_respect_the_restores_and_fences_that_have_lost_their_records() {
     let (cluster, backups) = (Cluster::one(&[]), Backups::new());
     let (clients, full, other) = (Clients::of(&cluster).await, backups.at("full"), backups.at("other"));
@@ -115,6 +117,7 @@ async fn jobs_respect_the_restores_and_fences_that_have_lost_their_records() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[ignore = "slow: a backup scenario on real clusters"]
 async fn a_large_restore_shares_no_region_with_its_neighbors() {
     let (cluster, backups) = (Cluster::one(&[]), Backups::new());
     let (clients, url, value) = (Clients::of(&cluster).await, backups.at("full"), "v".repeat(1 << 20));

@@ -45,6 +45,7 @@ pub enum Fault {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: a backup scenario on real clusters"]
 async fn failed_and_slow_requests_are_retried_and_credentials_stay_secret() {
     let Some(s3) = S3::start().await else { return };
     let (source, target, url) = (loaded_cluster().await, Cluster::three(&[]), s3.url(SECRET));
@@ -76,6 +77,7 @@ async fn failed_and_slow_requests_are_retried_and_credentials_stay_secret() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: a backup scenario on real clusters"]
 async fn interrupted_backups_and_restores_resume() {
     let Some(s3) = S3::start().await else { return };
     let (source, target, url) = (load(Cluster::one_short(&[])).await, Cluster::one(&[]), s3.url(SECRET));
@@ -115,6 +117,7 @@ async fn interrupted_backups_and_restores_resume() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: a backup scenario on real clusters"]
 async fn an_interrupted_restore_of_the_latest_time_does_not_restore_its_own_changes() {
     let Some(s3) = S3::start().await else { return };
     let (cluster, url) = (Cluster::one(&[]), s3.url(SECRET));
@@ -143,6 +146,7 @@ async fn an_interrupted_restore_of_the_latest_time_does_not_restore_its_own_chan
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: a backup scenario on real clusters"]
 async fn uploads_use_the_role_and_storage_class_and_outlast_an_outage() {
     let Some(s3) = S3::start().await else { return };
     let cluster = Cluster::one(&[]);
@@ -192,6 +196,7 @@ async fn a_file_that_spans_regions_is_downloaded_once_for_staging() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: a backup scenario on real clusters"]
 async fn error_codes_decide_about_retries_and_a_rejected_deletion_fails_a_prune() {
     let Some(s3) = S3::start().await else { return };
     let (cluster, root) = (Cluster::one(&[]), s3.url(SECRET));
@@ -216,6 +221,7 @@ async fn error_codes_decide_about_retries_and_a_rejected_deletion_fails_a_prune(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: a backup scenario on real clusters"]
 async fn expired_credentials_are_renewed_or_end_the_follower() {
     let Some(s3) = S3::start().await else { return };
     let (cluster, url) = (Cluster::one(&[]), s3.url(SECRET));
@@ -248,6 +254,7 @@ async fn expired_credentials_are_renewed_or_end_the_follower() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: a backup scenario on real clusters"]
 async fn the_tables_of_br_get_its_acl() {
     let Some(s3) = S3::start().await else { return };
     let cluster = Cluster::one(&[]);
@@ -302,6 +309,7 @@ fn errors_name_their_cause_and_no_credentials() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: a backup scenario on real clusters"]
 async fn a_base_at_another_service_is_rejected() {
     let (Some(old), Some(new)) = (S3::start().await, S3::start().await) else {
         return;

@@ -80,6 +80,7 @@ async fn another_agent_continues_the_log_of_a_killed_one() {
 }
 
 #[tokio::test]
+#[ignore = "slow: a backup scenario on real clusters"]
 async fn a_divided_log_loses_no_change_with_its_helper() {
     let (cluster, dir) = (Cluster::one_short(&[]), Backups::new());
     let (clients, url) = (Clients::of(&cluster).await, dir.at("far"));
@@ -112,6 +113,7 @@ async fn a_divided_log_loses_no_change_with_its_helper() {
 }
 
 #[tokio::test]
+#[ignore = "slow: a backup scenario on real clusters"]
 async fn a_divided_standby_outlives_its_helper() {
     let (source, target, dir) = (Cluster::one_short(&[]), Cluster::one_short(&[]), Backups::new());
     let (clients, from) = (Clients::of(&source).await, format!("--from {}", source.endpoints()[0]));
@@ -142,6 +144,7 @@ async fn a_divided_standby_outlives_its_helper() {
 }
 
 #[test]
+#[ignore = "slow: a backup scenario on real clusters"]
 fn nothing_is_pruned_while_a_kept_backup_is_damaged_or_belongs_to_another_cluster() {
     let (cluster, dir) = (Cluster::one_short(&[]), Backups::new());
     let [url, old, damaged] = ["far", "far/daily/old", "far/daily/damaged"].map(|name| dir.at(name));
@@ -176,6 +179,7 @@ fn nothing_is_pruned_while_a_kept_backup_is_damaged_or_belongs_to_another_cluste
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: a backup scenario on real clusters"]
 async fn failed_and_killed_runs_are_reported_without_credentials() {
     let Some(s3) = S3::start().await else { return };
     let (mut cluster, dir, url) = (Cluster::one_short(&[]), Backups::new(), s3.url(SECRET));
@@ -221,6 +225,7 @@ fn must_have_no_secret(texts: Vec<String>) {
 }
 
 #[test]
+#[ignore = "slow: a backup scenario on real clusters"]
 fn a_promotion_ends_the_schedule_of_its_standby() {
     let (source, target, dir) = (Cluster::one_short(&[]), Cluster::one_short(&[]), Backups::new());
     let config = format!("[[sources]]\nname = 'east'\npd-addr = {:?}", source.endpoints());
@@ -245,6 +250,7 @@ fn a_promotion_ends_the_schedule_of_its_standby() {
 }
 
 #[test]
+#[ignore = "slow: a backup scenario on real clusters"]
 fn a_switchover_is_no_failure_of_its_standby() {
     let (source, target, dir) = (Cluster::one_short(&[]), Cluster::one_short(&[]), Backups::new());
     let config = format!("[[sources]]\nname = 'east'\npd-addr = {:?}", source.endpoints());
@@ -262,6 +268,7 @@ fn a_switchover_is_no_failure_of_its_standby() {
 }
 
 #[test]
+#[ignore = "slow: a backup scenario on real clusters"]
 fn a_switchover_suspends_the_log_until_the_cluster_is_the_primary_again() {
     let (east, west, dir) = (Cluster::one_short(&[]), Cluster::one_short(&[]), Backups::new());
     let _agent = agent(&east, &dir, "a", &dir.at("far"));
@@ -283,6 +290,7 @@ fn a_switchover_suspends_the_log_until_the_cluster_is_the_primary_again() {
 }
 
 #[tokio::test]
+#[ignore = "slow: a backup scenario on real clusters"]
 async fn a_failed_or_killed_command_is_reported_until_its_destination_has_its_keys() {
     let (cluster, dir) = (Cluster::one_short(&[]), Backups::new());
     let line = |action: &str, name: &str, flags: &str| format!("backup {action} --to {} {flags}", dir.at(name));

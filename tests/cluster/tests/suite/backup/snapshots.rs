@@ -8,6 +8,7 @@ use super::s3::{Fault, REGIONS, S3, SECRET, loaded_cluster};
 use super::*;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: a backup scenario on real clusters"]
 async fn a_backup_starts_over_if_its_snapshot_is_broken() {
     let Some(s3) = S3::start().await else { return };
     let (cluster, url) = (loaded_cluster().await, s3.url(SECRET));
@@ -33,6 +34,7 @@ async fn a_backup_starts_over_if_its_snapshot_is_broken() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[ignore = "slow: a backup scenario on real clusters"]
 async fn a_backup_reads_each_standby_at_its_recovery_point() {
     let (source, target, backups) = (Cluster::one(&[]), Cluster::one(&[]), Backups::new());
     let (primary, standby) = (Clients::of(&source).await, Clients::of(&target).await);

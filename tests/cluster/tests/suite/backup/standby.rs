@@ -52,6 +52,7 @@ async fn as_follower(target: &Cluster) -> Clients {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[ignore = "slow: a backup scenario on real clusters"]
 async fn a_standby_follows_a_flashback_and_a_restore_and_is_promoted_once() {
     let (source, target, backups) = (Cluster::one_short(&[]), Cluster::one_short(&[]), Backups::new());
     let (primary, standby) = (Clients::of(&source).await, Clients::of(&target).await);
@@ -127,6 +128,7 @@ async fn a_standby_follows_a_flashback_and_a_restore_and_is_promoted_once() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[ignore = "slow: a backup scenario on real clusters"]
 async fn a_raw_standby_keeps_ttls_and_copies_again_after_the_source_has_collected() {
     let v2 = ["--api-version", "v2"];
     let (source, target) = (Cluster::one_short(&v2), Cluster::one_short(&v2));
@@ -160,6 +162,7 @@ async fn a_raw_standby_keeps_ttls_and_copies_again_after_the_source_has_collecte
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[ignore = "slow: a backup scenario on real clusters"]
 async fn promote_and_forget_stay_within_the_given_keyspace() {
     let cluster = Cluster::one_short(&["--api-version", "v2"]);
     let origin = Cluster::one_short(&[]);

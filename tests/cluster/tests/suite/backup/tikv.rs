@@ -104,6 +104,7 @@ async fn an_encrypted_transactional_backup_of_br_is_restored() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[ignore = "slow: a backup scenario on real clusters"]
 async fn raw_backups_of_each_api_version_are_read_and_written() {
     if !oracle::is_installed() {
         return;

@@ -178,6 +178,7 @@ pub fn split_keys() -> [String; 3] {
 }
 
 #[test]
+#[ignore = "slow: a campaign that occupies the machine"]
 fn bank() {
     let seed = count("FERRITE_CHAOS_SEED", 1);
     if let Err(error) = runtime().block_on(run(seed)) {

@@ -37,6 +37,7 @@ fn slowdown_max() -> f64 {
 }
 
 #[test]
+#[ignore = "slow: a campaign that occupies the machine"]
 fn elastic() {
     if let Err(error) = runtime().block_on(run()) {
         panic!("elastic: {error:?}");

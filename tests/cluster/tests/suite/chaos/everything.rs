@@ -303,6 +303,7 @@ impl Clients {
 }
 
 #[test]
+#[ignore = "slow: a campaign that occupies the machine"]
 fn api_v1() {
     must_pass(Api::V1, "v1");
 }

@@ -45,6 +45,7 @@ pub struct Lists {
 }
 
 #[test]
+#[ignore = "slow: a campaign that occupies the machine"]
 fn isolation() {
     let seed = count("FERRITE_CHAOS_SEED", 1);
     if let Err(error) = runtime().block_on(run(StdRng::seed_from_u64(seed))) {

@@ -28,6 +28,7 @@ const CUTS_FOR_COVERAGE: u64 = 10;
 const CONTINUED_LOG: &str = "continue the raft log after the applied index";
 
 #[test]
+#[ignore = "slow: a campaign that occupies the machine"]
 fn power_cut() {
     with_disk(CUTS, DISK_MIB, |mut disk| {
         let seed = count("FERRITE_CHAOS_SEED", 1);

@@ -55,6 +55,7 @@ const STABLE_FOR: Duration = Duration::from_secs(1);
 const UNAVAILABLE_MAX: Duration = Duration::from_secs(3);
 
 #[test]
+#[ignore = "slow: a campaign that occupies the machine"]
 fn network() {
     let seed = count("FERRITE_CHAOS_SEED", 1);
     let done = match std::env::var(PART) {

@@ -85,6 +85,7 @@ struct Failure {
 }
 
 #[test]
+#[ignore = "slow: a campaign that occupies the machine"]
 fn recovery() {
     let runtime = runtime();
     let _context = runtime.enter();

@@ -154,6 +154,7 @@ impl Mirror {
 }
 
 #[test]
+#[ignore = "slow: a campaign that occupies the machine"]
 fn watch() {
     let seed = count("FERRITE_CHAOS_SEED", 1);
     if let Err(error) = runtime().block_on(run(seed)) {

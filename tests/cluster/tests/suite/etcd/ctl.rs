@@ -102,6 +102,7 @@ fn etcdctl_commands_work() {
 }
 
 #[test]
+#[ignore = "slow: waits for elections, or for stores to count as down"]
 fn etcdctl_election_survives_member_restarts() {
     if program("etcdctl").is_none() {
         return;

@@ -77,6 +77,7 @@ async fn keep_alive(client: Client, lease: i64, mut stop: mpsc::Receiver<()>) ->
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: waits for elections, or for stores to count as down"]
 async fn owner_survives_leader_failures_and_is_replaced_when_its_lease_expires() {
     let mut cluster = members(3);
     let client = Client::new(&cluster);

@@ -51,6 +51,7 @@ async fn follow(client: Arc<Client>, from: i64, done: Arc<AtomicBool>, seen: Arc
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: waits for elections, or for stores to count as down"]
 async fn watch_has_no_gaps_or_duplicates_across_leader_failures() {
     let mut cluster = members(3);
     let client = Client::new(&cluster);

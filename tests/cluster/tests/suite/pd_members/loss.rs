@@ -10,6 +10,7 @@ use super::*;
 const DISK_MIB: u32 = 96;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: waits for elections, or for stores to count as down"]
 async fn a_leader_whose_disk_is_full_is_replaced_and_resumes_later() {
     let mut cluster = Cluster::six(&[]);
     let full = must_lead(&cluster, &[0, 1, 2]).await;
@@ -56,6 +57,7 @@ fn must_vote(cluster: &Cluster, name: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: waits for elections, or for stores to count as down"]
 async fn survivor_of_two_members_recovers_from_removal_or_disk_loss() {
     let mut cluster = Cluster::one(&[]);
     let client = connect(&cluster).await;

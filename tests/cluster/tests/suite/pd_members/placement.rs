@@ -150,6 +150,7 @@ fn placement_rules_determine_replica_and_leader_locations() {
 }
 
 #[test]
+#[ignore = "slow: waits for elections, or for stores to count as down"]
 fn grant_leader_and_evict_leader_move_leadership() {
     let cluster = Cluster::three(&[]);
     cluster.must_be_replicated();

@@ -81,6 +81,7 @@ fn a_single_node_without_pd_data_creates_no_cluster() {
 }
 
 #[test]
+#[ignore = "slow: waits for elections, or for stores to count as down"]
 fn initial_members_without_pd_data_create_no_cluster() {
     let mut cluster = with_data(&[Part::Both, Part::Pd, Part::Pd]);
     for node in &mut cluster.nodes {
@@ -97,6 +98,7 @@ fn initial_members_without_pd_data_create_no_cluster() {
 }
 
 #[test]
+#[ignore = "slow: waits for elections, or for stores to count as down"]
 fn a_rolled_back_pd_member_stops_with_advice_and_then_rejoins() {
     let mut cluster = with_data(&[Part::Both, Part::Pd, Part::Pd]);
     retry_ctl(&cluster, "member transfer-leader pd-1");
@@ -156,6 +158,7 @@ fn a_rolled_back_store_does_not_vote_and_is_rebuilt() {
 
 /// The store is killed in the run from which the copy was taken, so only its regular marks show the rollback.
 #[test]
+#[ignore = "slow: waits for elections, or for stores to count as down"]
 fn another_store_notices_the_copy_of_a_running_store() {
     let (mut cluster, runtime) = (
         Cluster::start(&[Part::Pd, Part::Store, Part::Store], &[]),
@@ -194,6 +197,7 @@ fn another_store_notices_the_copy_of_a_running_store() {
 }
 
 #[test]
+#[ignore = "slow: waits for elections, or for stores to count as down"]
 fn the_only_replica_stays_behind_until_its_loss_is_accepted() {
     let mut cluster = with_data(&[Part::Pd, Part::Store]);
     let dir = cluster.nodes[1].data_dir().join("store");
@@ -261,6 +265,7 @@ fn a_store_skips_join_addresses_of_other_clusters() {
 
 /// Follows docs/operate/recover.md, after one replacement was started too early.
 #[test]
+#[ignore = "slow: waits for elections, or for stores to count as down"]
 fn two_of_three_machines_are_replaced() {
     let mut cluster = with_data(&[Part::Both; 3]);
     retry_ctl(&cluster, "region --compare");

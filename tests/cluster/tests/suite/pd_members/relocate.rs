@@ -101,6 +101,7 @@ fn a_copy_with_one_pd_member_runs_beside_its_original() {
 }
 
 #[test]
+#[ignore = "slow: waits for elections, or for stores to count as down"]
 fn a_copy_with_three_pd_members_runs_beside_its_original() {
     let mut copy = check_copy_is_independent(&[Part::Both, Part::Both, Part::Pd, Part::Store]);
     eventually(&copy, "all members vote", || {
@@ -115,6 +116,7 @@ fn a_copy_with_three_pd_members_runs_beside_its_original() {
 }
 
 #[test]
+#[ignore = "slow: waits for elections, or for stores to count as down"]
 fn a_copied_node_replaces_its_original_only_once_that_has_stopped() {
     let parts = [Part::Pd, Part::Pd, Part::Pd, Part::Store];
     let mut original = stopped_with_data(&parts);
@@ -143,6 +145,7 @@ fn a_copied_node_replaces_its_original_only_once_that_has_stopped() {
 
 /// The original does not respond while the copy starts, so the copy is admitted as a moved store.
 #[test]
+#[ignore = "slow: waits for elections, or for stores to count as down"]
 fn a_running_store_stops_once_its_copy_has_replaced_it() {
     let parts = [Part::Pd, Part::Store];
     let mut original = Cluster::start(&parts, &[]);

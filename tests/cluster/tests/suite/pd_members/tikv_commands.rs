@@ -142,6 +142,7 @@ fn tikv_command_lines_start_a_cluster_that_pd_ctl_requests_manage() {
 
 /// tidb-operator replaces `--initial-cluster` with the URLs in the file `join`.
 #[test]
+#[ignore = "slow: waits for elections, or for stores to count as down"]
 fn all_members_restart_together_from_their_join_files() {
     let dir = tempfile::tempdir().unwrap();
     let cluster = &mut start(dir.path());

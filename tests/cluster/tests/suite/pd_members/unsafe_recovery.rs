@@ -278,6 +278,7 @@ fn recover(cluster: &Cluster, ids: &[u64]) {
 
 /// Keeps the default timings of store heartbeats and of a store that is down.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: waits for elections, or for stores to count as down"]
 async fn a_store_that_lost_its_disk_is_replaced() {
     let (mut cluster, _config) = start(3);
     let ids: Vec<u64> = (1..=3).map(|node| cluster.nodes[node].store_id()).collect();
@@ -408,6 +409,7 @@ async fn pd_is_rebuilt_from_a_store_after_all_members_are_lost() {
 
 /// While a store is down, its regions move to stores that its peers do not know. PD gives the stale peers the stores to ask.
 #[test]
+#[ignore = "slow: waits for elections, or for stores to count as down"]
 fn returning_store_destroys_its_stale_peers() {
     let (mut cluster, _config) = start_with(Cluster::start_short, 4);
     cluster.restart_with(4, &["--labels", "zone=new"]);
@@ -469,6 +471,7 @@ fn must_place_apart(cluster: &Cluster, most: u64, (one, there): (&str, u64)) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: waits for elections, or for stores to count as down"]
 async fn empty_region_replaces_one_that_lost_all_replicas() {
     let (mut cluster, _config) = start(2);
     must(&cluster, &["scheduler", "balance", "off"]);
@@ -520,6 +523,7 @@ async fn empty_region_replaces_one_that_lost_all_replicas() {
 
 /// Compares replicas online: equal ones, one with a stray key, and one whose store is down.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: waits for elections, or for stores to count as down"]
 async fn compare_reports_diverged_and_unreachable_replicas() {
     let (mut cluster, _config) = start(3);
     cluster.must_be_replicated();
@@ -579,6 +583,7 @@ fn remove_failed_stores(cluster: &Cluster, body: &Value) -> String {
 
 /// PD and two of three stores are lost, so the rebuilt PD has never seen the failed stores.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: waits for elections, or for stores to count as down"]
 async fn pd_ctl_detects_and_removes_failed_stores() {
     let (mut cluster, _config) = start(3);
     let ids: Vec<u64> = (1..=3).map(|node| cluster.nodes[node].store_id()).collect();

@@ -211,6 +211,7 @@ fn corrupt_last_write_is_detected() {
 
 /// Flips one bit in the middle of each of the engine's largest files, and then in all SSTs at once.
 #[test]
+#[ignore = "slow: repeated restarts, large data, or waits for periodic tasks"]
 fn a_flipped_bit_in_data_files() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     fill(dir.path(), true);

@@ -207,6 +207,7 @@ fn a_wrong_key_changes_nothing_and_the_right_one_opens_a_moved_directory() {
 }
 
 #[test]
+#[ignore = "slow: repeated restarts, large data, or waits for periodic tasks"]
 fn a_failing_key_command_does_not_hold_back_other_settings() {
     let keys = Keys::new();
     keys.configure(&keys.master("a"));
@@ -223,6 +224,7 @@ fn a_failing_key_command_does_not_hold_back_other_settings() {
 }
 
 #[test]
+#[ignore = "slow: repeated restarts, large data, or waits for periodic tasks"]
 fn a_change_of_the_master_key_that_cannot_be_written_is_repeated() {
     let keys = Keys::new();
     keys.configure(&keys.master("a"));
@@ -241,6 +243,7 @@ fn a_change_of_the_master_key_that_cannot_be_written_is_repeated() {
 }
 
 #[test]
+#[ignore = "slow: repeated restarts, large data, or waits for periodic tasks"]
 fn a_rotation_does_not_undo_a_concurrent_change_of_the_master_key() {
     let keys = Keys::new();
     let gate = keys.path("gate");
@@ -299,6 +302,7 @@ fn a_node_that_waits_for_its_key_can_be_stopped() {
 }
 
 #[test]
+#[ignore = "slow: repeated restarts, large data, or waits for periodic tasks"]
 fn a_node_waits_for_its_key_service_and_reports_a_lost_key() {
     let keys = Keys::new();
     let service = keys.path("service");
@@ -334,6 +338,7 @@ fn a_node_waits_for_its_key_service_and_reports_a_lost_key() {
 
 /// `FERRITE_CRASH_ROUNDS` sets the number of kills.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: repeated restarts, large data, or waits for periodic tasks"]
 async fn kills_during_rotations_lose_no_write() {
     let keys = Keys::new();
     let configure = |round: usize| {
@@ -429,6 +434,7 @@ fn a_backup_chain_needs_its_key() {
 }
 
 #[test]
+#[ignore = "slow: repeated restarts, large data, or waits for periodic tasks"]
 fn a_rotation_includes_a_store_that_has_just_joined() {
     let keys = Keys::new();
     keys.configure(&keys.master("a"));

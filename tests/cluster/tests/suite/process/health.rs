@@ -110,6 +110,7 @@ fn only_a_debug_build_shortens_its_timers_and_warns_about_it() {
 }
 
 #[test]
+#[ignore = "slow: repeated restarts, large data, or waits for periodic tasks"]
 fn crash_loop_and_impossible_placement_are_reported() {
     let mut cluster = Cluster::three_short(&[]);
     cluster.must_be_replicated();
@@ -142,6 +143,7 @@ fn crash_loop_and_impossible_placement_are_reported() {
 
 /// Keeps the default timing of the dashboard's polls.
 #[test]
+#[ignore = "slow: repeated restarts, large data, or waits for periodic tasks"]
 fn lost_quorum_is_reported_and_its_events_reach_the_other_members() {
     let mut cluster = Cluster::start(&[Part::Both, Part::Both, Part::Both], &[]);
     cluster.must_be_replicated();

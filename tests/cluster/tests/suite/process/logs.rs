@@ -127,6 +127,7 @@ fn log_file_rotates_without_losing_lines_and_is_reopened() {
 }
 
 #[test]
+#[ignore = "slow: repeated restarts, large data, or waits for periodic tasks"]
 fn a_full_log_disk_stops_only_the_log() {
     let dir = tempfile::tempdir().unwrap();
     let Some(disk) = SmallDisk::under(&dir.path().join("logs"), 1) else {

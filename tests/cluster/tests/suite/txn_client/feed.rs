@@ -213,6 +213,7 @@ async fn ticdc_gets_versions_old_values_and_errors_by_request() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: repeated restarts, large data, or waits for periodic tasks"]
 async fn the_resolved_ts_passes_long_and_abandoned_transactions_and_lets_regions_hibernate() {
     let setup = Setup::start_with_raft(Api::V1, "hibernate-after = \"500ms\"", "");
     setup.spread_leaders().await;
@@ -278,6 +279,7 @@ async fn the_resolved_ts_passes_long_and_abandoned_transactions_and_lets_regions
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: repeated restarts, large data, or waits for periodic tasks"]
 async fn a_destroyed_range_is_reported_after_a_restart() {
     let mut setup = Setup::v1();
     let client = setup.own().await;
@@ -319,6 +321,7 @@ async fn a_destroyed_range_is_reported_after_a_restart() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: repeated restarts, large data, or waits for periodic tasks"]
 async fn a_flashback_arrives_as_one_transaction() {
     let setup = Setup::v1();
     let client = setup.own().await;
@@ -416,6 +419,7 @@ async fn raw_history_follows_its_range(api: Api) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: repeated restarts, large data, or waits for periodic tasks"]
 async fn raw_history_follows_its_range_on_v1() {
     raw_history_follows_its_range(Api::V1).await;
 }

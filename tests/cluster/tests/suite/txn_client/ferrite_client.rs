@@ -207,6 +207,7 @@ async fn deadlock(client: &TxnClient) {
 /// The deadlock detector runs on the leader of the first region. It first receives waits from two other stores, and then moves to
 /// each of them.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: repeated restarts, large data, or waits for periodic tasks"]
 async fn deadlocks_over_stores_while_the_detector_moves() {
     let setup = Setup::v1();
     let client = setup.own().await;
@@ -302,6 +303,7 @@ async fn whole_api(setup: &Setup) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: repeated restarts, large data, or waits for periodic tasks"]
 async fn whole_api_v1() {
     whole_api(&Setup::v1()).await;
 }

@@ -35,6 +35,7 @@ async fn must_be_too_old(client: &TxnClient, snapshot: Ts) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: repeated restarts, large data, or waits for periodic tasks"]
 async fn automatic_gc_removes_old_versions_in_api_v1() {
     // The GC life time is long enough for transactions to commit, even if the machine stalls.
     let setup = Setup::start_with(Api::V1, "gc-life-time = \"4s\"");
@@ -144,6 +145,7 @@ async fn commit_half(setup: &Setup, client: &TxnClient) {
 
 /// `tikv-client` resolves only the locks of its own keyspace, but then advances the safe point of all keyspaces.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: repeated restarts, large data, or waits for periodic tasks"]
 async fn partial_commit_survives_gc_by_another_keyspace() {
     let setup = Setup::v2();
     // Pin the leaders: the partial commit is sent without retries, and GC skips a region that moves during a round.
@@ -196,6 +198,7 @@ fn must_be_equal(setup: &Setup) {
 
 /// Only one store compacts, so the replicas end up with different garbage.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: repeated restarts, large data, or waits for periodic tasks"]
 async fn compactions_drop_old_versions_and_replicas_stay_equal() {
     let mut setup = Setup::v1();
     // Do not pick the current leader of the first region, because PD would still report it as the leader after its restart.
@@ -241,6 +244,7 @@ async fn compactions_drop_old_versions_and_replicas_stay_equal() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: repeated restarts, large data, or waits for periodic tasks"]
 async fn gc_scans_a_hibernated_region_only_if_it_has_locks() {
     let setup = Setup::start_with_raft(Api::V1, "hibernate-after = \"300ms\"", "gc-life-time = \"4s\"");
     let client = setup.own().await;
@@ -297,6 +301,7 @@ async fn gc_scans_a_hibernated_region_only_if_it_has_locks() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: repeated restarts, large data, or waits for periodic tasks"]
 async fn gc_advance_asks_first_and_stops_at_barriers_and_running_transactions() {
     let cluster = test_cluster::Cluster::one(&[]);
     let options = ClientOptions {

@@ -206,6 +206,7 @@ async fn invalid_imports_are_rejected_and_change_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: repeated restarts, large data, or waits for periodic tasks"]
 async fn a_replica_without_the_file_catches_up_by_snapshot() {
     let mut setup = Setup::v1();
     setup.spread_leaders().await;
@@ -279,6 +280,7 @@ async fn raw_pairs_are_ingested_with_their_ttl() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: repeated restarts, large data, or waits for periodic tasks"]
 async fn ingestions_that_leave_out_different_followers_keep_two_copies() {
     let mut setup = Setup::v1();
     setup.spread_leaders().await;

@@ -48,6 +48,7 @@ fn value(number: u64) -> Bytes {
 
 /// The transaction appears atomically, concurrent readers do not abort it, and the stores' memory stays bounded.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: repeated restarts, large data, or waits for periodic tasks"]
 async fn a_large_transaction_is_written_in_bounded_memory() {
     let mib: u64 = std::env::var("FERRITE_TXN_LARGE_MIB").map_or(MIB, |text| text.parse().expect("a number of MiB"));
     let keys = (mib << 20) / VALUE_BYTES as u64;

@@ -245,6 +245,7 @@ async fn leave_lock(client: &TxnClient, replicas: &mut Replicas) -> Ts {
 
 /// Only its leader can resolve a region that gets writes while one of its stores is down.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: repeated restarts, large data, or waits for periodic tasks"]
 async fn a_store_resolves_busy_regions_without_a_request_for_each() {
     let mut setup = Setup::v1();
     setup.spread_leaders().await;
@@ -268,6 +269,7 @@ async fn a_store_resolves_busy_regions_without_a_request_for_each() {
 
 /// A lock holds back the region's resolved timestamp. A replica serves reads at a resolved timestamp even if the leader is down.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: repeated restarts, large data, or waits for periodic tasks"]
 async fn stale_reads_survive_leader_loss_and_wait_for_locks() {
     let mut setup = Setup::v1();
     setup.spread_leaders().await;

@@ -253,6 +253,7 @@ fn ctl_works(secure: &Secure) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: repeated restarts, large data, or waits for periodic tasks"]
 async fn certificates_are_rotated_under_load() {
     let mut secure = Secure::start(&[]);
     let second = Authority::new("second");

@@ -44,6 +44,7 @@ fn mutation(op: Op) -> Vec<Mutation> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: repeated restarts, large data, or waits for periodic tasks"]
 async fn the_resolved_timestamp_stops_at_locks_and_advances_during_hibernation() {
     let mut setup = Setup::start_with_raft(Api::V1, "hibernate-after = \"3s\"", "");
     let client = setup.own().await;

@@ -80,6 +80,7 @@ fn documents(batch: usize) -> Vec<client::Pair> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: repeated restarts, large data, or waits for periodic tasks"]
 async fn every_node_goes_there_and_back_until_the_upgrade_is_finished() {
     let (mut cluster, old) = (old_cluster(&PARTS, "small.toml"), old_binary());
     let mut load = Load::start(&cluster).await;

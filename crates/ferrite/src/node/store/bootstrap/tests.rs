@@ -79,3 +79,27 @@ async fn a_rejected_store_joins_the_cluster_that_another_bootstraps() {
     assert_eq!(disk.log.regions(), []);
     assert!(!dir.path().join(BOOTSTRAPPING).exists());
 }
+
+/// New first regions would replace the store's own, and with them its data.
+#[tokio::test]
+async fn a_store_with_regions_does_not_bootstrap_a_pd_that_has_forgotten_them() {
+    let (dir, config) = (tempfile::tempdir().unwrap(), Config::default());
+    let encryption = Encryption::new(&config.security.encryption).into();
+    let disk = Disk::open(&config, dir.path(), None, &encryption).await.expect("open");
+    let meta = Store {
+        id: 1,
+        address: "127.0.0.1:20160".to_owned(),
+        ..Store::default()
+    };
+    let pds = [TestPd::start().await, TestPd::start().await];
+    let [first, forgetful] = pds
+        .each_ref()
+        .map(|pd| StorePd::local(pd.pd.handle().clone(), Arc::new(|_| {})));
+    disk.maybe_bootstrap(&config, &first, &meta).await.expect("bootstrap");
+    let regions = disk.log.regions();
+    forgetful.alloc_ids(50, deadline()).await.expect("ids");
+    let error = disk.maybe_bootstrap(&config, &forgetful, &meta).await.unwrap_err();
+    assert!(error.to_string().contains("found-pd"), "{error}");
+    assert_eq!(disk.log.regions(), regions);
+    assert!(!forgetful.is_bootstrapped(deadline()).await.unwrap());
+}

@@ -3,6 +3,7 @@
 use super::*;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[ignore = "slow: a backup scenario on real clusters"]
 async fn a_chain_passes_on_only_recovery_points_and_cannot_be_closed() {
     let [first, second, third] = [(); 3].map(|()| Cluster::one_short(&[]));
     let (primary, middle, last) = (
@@ -43,6 +44,7 @@ async fn a_chain_passes_on_only_recovery_points_and_cannot_be_closed() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[ignore = "slow: a backup scenario on real clusters"]
 async fn of_two_opposite_followers_that_start_at_once_at_most_one_begins() {
     let (left, right, args) = (Cluster::one(&[]), Cluster::one(&[]), ["--txn", "--yes", "--allow-empty"]);
     let mut followers = [follow_source(&left, &right, &args), follow_source(&right, &left, &args)];

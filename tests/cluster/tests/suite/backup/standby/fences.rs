@@ -50,6 +50,7 @@ async fn only_the_follower_writes_before_the_promotion_and_only_applications_aft
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[ignore = "slow: a backup scenario on real clusters"]
 async fn a_fence_without_a_job_is_taken_over_or_lifted_only_on_request() {
     let (source, target) = (Cluster::one_short(&[]), Cluster::one_short(&[]));
     let (primary, standby) = (Clients::of(&source).await, Clients::of(&target).await);

@@ -40,6 +40,7 @@ async fn must_read_feed(standby: &Clients, primary: &Clients) -> Vec<Job> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[ignore = "slow: a backup scenario on real clusters"]
 async fn nothing_copies_an_unfinished_restore_whether_or_not_it_records_a_break() {
     let (source, target) = (Cluster::one(&[]), Cluster::one(&[]));
     let (primary, standby) = (Clients::of(&source).await, Clients::of(&target).await);
@@ -75,6 +76,7 @@ async fn nothing_copies_an_unfinished_restore_whether_or_not_it_records_a_break(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[ignore = "slow: a backup scenario on real clusters"]
 async fn an_unsafe_recovery_of_either_cluster_is_repaired_by_copying() {
     let (source, target) = (Cluster::one_short(&[]), Cluster::one_short(&[]));
     let (primary, standby) = (Clients::of(&source).await, Clients::of(&target).await);
@@ -112,6 +114,7 @@ async fn an_unsafe_recovery_of_either_cluster_is_repaired_by_copying() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[ignore = "slow: a backup scenario on real clusters"]
 async fn a_follower_of_tikv_compares_the_data_when_it_stops() {
     let (source, target) = (Cluster::one_short(&[]), Cluster::one_short(&[]));
     let (primary, standby) = (Clients::of(&source).await, Clients::of(&target).await);

@@ -149,7 +149,16 @@ impl Fault {
 fn delay(host: usize) -> Result<Child> {
     let address = |port| SocketAddr::from((lan::address(host), port)).to_string();
     let exe = std::env::current_exe().context("find this program")?;
-    let mut relay = lan::on(host, &[&exe.display().to_string(), "--exact", TEST_NAME, "--nocapture"]);
+    let mut relay = lan::on(
+        host,
+        &[
+            &exe.display().to_string(),
+            "--exact",
+            TEST_NAME,
+            "--include-ignored",
+            "--nocapture",
+        ],
+    );
     relay.env(PART, format!("relay {} {}", address(RELAY_PORT), address(STORE_PORT)));
     let relay = relay
         .stdin(Stdio::null())

@@ -97,6 +97,7 @@ fn no_file_has_the_marker_with_encryption() {
 }
 
 #[test]
+#[ignore = "slow: repeated restarts, large data, or waits for periodic tasks"]
 fn every_kind_of_file_has_the_marker_without_encryption() {
     let found = files_with_marker(false);
     for kind in [

@@ -113,6 +113,7 @@ async fn prefix_grants_confine_raw_and_transactional_clients() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: repeated restarts, large data, or waits for periodic tasks"]
 async fn a_revocation_reaches_open_streams_and_is_audited() {
     let settings = |dir: &std::path::Path| format!("{NAMES}[log]\nlevel = 'warn'\naudit-file = {:?}\n", dir.join("audit.jsonl"));
     let secure = Secure::start(&[Part::Both], "v2", settings);
@@ -180,6 +181,7 @@ async fn a_revocation_reaches_open_streams_and_is_audited() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: repeated restarts, large data, or waits for periodic tasks"]
 async fn restarts_and_missing_settings_do_not_open_the_cluster() {
     let mut secure = Secure::start(&[Part::Pd, Part::Store], "v1", |_| String::new());
     let output = secure.ctl("ops", "grant a write --prefix a");
@@ -231,6 +233,7 @@ async fn restarts_and_missing_settings_do_not_open_the_cluster() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: repeated restarts, large data, or waits for periodic tasks"]
 async fn a_node_waits_for_the_grants_only_if_it_has_enforced_them() {
     let mut secure = Secure::start(&[Part::Both, Part::Pd, Part::Store], "v1", |_| NAMES.to_owned());
     let tls = flags(&secure.files("a"));

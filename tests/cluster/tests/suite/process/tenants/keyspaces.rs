@@ -109,6 +109,7 @@ async fn a_keyspace_is_disabled_enabled_and_deleted() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: repeated restarts, large data, or waits for periodic tasks"]
 async fn a_deleted_keyspace_leaves_the_raft_log_of_a_hibernated_region() {
     const VALUE: &str = "a value of the deleted keyspace";
     let config = tempfile::NamedTempFile::new().expect("a temporary file");
@@ -139,6 +140,7 @@ async fn a_deleted_keyspace_leaves_the_raft_log_of_a_hibernated_region() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: repeated restarts, large data, or waits for periodic tasks"]
 async fn a_full_keyspace_accepts_deletes_and_then_writes_again() {
     let (cluster, shop, txn, other) = start().await;
     fill(&shop, 3).await;

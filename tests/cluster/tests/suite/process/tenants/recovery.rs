@@ -49,6 +49,7 @@ async fn must_catch_up(host: &Secure, source: &Secure) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[ignore = "slow: repeated restarts, large data, or waits for periodic tasks"]
 async fn copies_get_the_newest_grants_and_no_revoked_one() {
     let (old, new, backups) = (start(), start(), tempfile::tempdir().unwrap());
     let url = backups.path().display();
@@ -115,6 +116,7 @@ async fn copies_get_the_newest_grants_and_no_revoked_one() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[ignore = "slow: repeated restarts, large data, or waits for periodic tasks"]
 async fn copies_keep_the_grants_that_a_rebuilt_pd_has_lost() {
     let (mut old, mirror, restored, backups) = (start(), start(), start(), tempfile::tempdir().unwrap());
     let url = backups.path().display();

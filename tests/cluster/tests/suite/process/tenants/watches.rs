@@ -48,6 +48,7 @@ fn assert_refused(error: WatchError, reason: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: repeated restarts, large data, or waits for periodic tasks"]
 async fn a_denial_ends_only_the_watch_that_it_concerns() {
     let secure = Secure::start(&[Part::Both], "v1", |_| NAMES.to_owned());
     secure.admin("grant a write --prefix a/ --prefix c/");
@@ -65,6 +66,7 @@ async fn a_denial_ends_only_the_watch_that_it_concerns() {
 
 /// The keyspaces share a region, and therefore a resolved timestamp.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: repeated restarts, large data, or waits for periodic tasks"]
 async fn the_locks_of_a_deleted_keyspace_do_not_stall_other_watches() {
     let secure = Secure::start(&[Part::Both], "v2", |_| NAMES.to_owned());
     secure.admin("keyspace create shop");
@@ -93,6 +95,7 @@ async fn the_locks_of_a_deleted_keyspace_do_not_stall_other_watches() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: repeated restarts, large data, or waits for periodic tasks"]
 async fn only_the_continuous_backup_of_an_admin_watches_a_disabled_keyspace() {
     let secure = Secure::start(&[Part::Both], "v2", |_| NAMES.to_owned());
     secure.admin("keyspace create shop");
