@@ -314,7 +314,8 @@ async fn start_pd(
     port: TcpListener,
     status: &Arc<Status>,
 ) -> anyhow::Result<PdNode> {
-    let prepared = PreparedPd::new(config, security, dir, PdPorts::bind(config, port)?, &status.encryption).await?;
+    let ports = PdPorts::bind(config, port)?;
+    let prepared = PreparedPd::new(config, security, dir, ports, None, &status.encryption).await?;
     PdNode::start(config, security, prepared, status).await
 }
 

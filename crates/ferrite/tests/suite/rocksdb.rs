@@ -63,7 +63,7 @@ fn files(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "rewrites the fixtures with a released binary that was built with `--features rocksdb`"]
-async fn write_fixtures() {
+async fn write_stores() {
     let (release, config) = (released_version(), tempfile::NamedTempFile::new().unwrap());
     let text = "[engine]\nkind = 'rocksdb'\nmemtable-size = '1MiB'\n[raft-log]\nfile-size = '1MiB'\n";
     std::fs::write(&config, text).unwrap();

@@ -299,8 +299,7 @@ mod tests {
             memtable_size: base::ByteSize::mib(2),
             ..EngineConfig::default()
         };
-        let engine = LsmEngine::open_inline(dir, &config).expect("opens");
-        engine
+        LsmEngine::open_inline(dir, &config).expect("opens")
     }
 
     fn row_key(row: u32) -> Bytes {

@@ -168,15 +168,9 @@ impl ClusterView {
 
 /// Fails unless the cluster of `view` admits `store`.
 pub async fn check(config: &Config, security: &Security, store: &PreparedStore, view: &ClusterView) -> anyhow::Result<()> {
-    if let Some(identity) = store.identity {
-        if identity.cluster != view.cluster {
-            return Err(Failure::WrongCluster {
-                dir: store.dir.clone(),
-                found: identity.cluster,
-                expected: view.cluster,
-            }
-            .into());
-        }
+    if let Some(found) = store.cluster().filter(|found| *found != view.cluster) {
+        let (dir, expected) = (store.dir.clone(), view.cluster);
+        return Err(Failure::WrongCluster { dir, found, expected }.into());
     }
     view.level.check_floor("the cluster").map_err(Failure::TooOld)?;
     if let Some(identity) = store.identity {
