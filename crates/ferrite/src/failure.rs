@@ -50,6 +50,8 @@ pub enum Failure {
         "PD's data is older than this store's: PD issues id {next}, but the store already uses {used}; stop PD, and skip ahead with `ferrite ctl offline unsafe-recover-pd`"
     )]
     PdRolledBack { next: u64, used: u64 },
+    #[error("{} holds regions, but PD reports that the cluster has none, so PD's data is outdated or lost; start a PD member with current data, or run `ferrite ctl offline found-pd`", .dir.display())]
+    PdNotBootstrapped { dir: PathBuf },
     #[error(transparent)]
     TooOld(#[from] base::level::TooOld),
     #[error("open the placement driver's data in {}", .dir.display())]

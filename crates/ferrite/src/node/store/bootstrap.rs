@@ -21,6 +21,7 @@ use tracing::info;
 
 use super::disk::Disk;
 use crate::config::{ApiVersion, Config};
+use crate::failure::Failure;
 use crate::node::blocking;
 
 /// The marker file, which exists while it is unknown whether PD accepted this store's first regions.
@@ -43,6 +44,9 @@ impl Disk {
             } else {
                 Ok(())
             };
+        }
+        if !was_interrupted && !self.log.regions().is_empty() {
+            return Err(Failure::PdNotBootstrapped { dir: self.dir.clone() }.into());
         }
         // The request of an interrupted start may still be in flight and be accepted at any time, so send the same regions again.
         let mut regions = if was_interrupted { self.written().await? } else { Vec::new() };
