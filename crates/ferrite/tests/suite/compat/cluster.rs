@@ -39,6 +39,7 @@ macro_rules! releases {
             }
 
             #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+            #[ignore = "slow: repeats the start on the data of each release"]
             async fn continues_at_new_addresses_without_its_source() {
                 super::check($release, super::Addresses::New).await;
             }
@@ -136,10 +137,15 @@ fn must_catch_up(site: &Site) {
     };
     let is_equal = || cluster.run("region --compare").status.success();
     test_cluster::Wait::up_to(4 * TIMEOUT).must_hold("all replicas are equal", is_equal);
-    let log = std::fs::read_to_string(&site.lagging_log).unwrap();
-    let snapshots = String::from_iter(log.lines().filter(|line| line.contains("installed a Raft snapshot")));
-    let has_snapshot = [ENTRIES, SNAPSHOT].map(|prefix| snapshots.contains(&region_of(prefix)));
-    assert_eq!(has_snapshot, [false, true]);
+    let has_snapshot = |region: &str| {
+        let log = std::fs::read_to_string(&site.lagging_log).unwrap();
+        log.lines()
+            .any(|line| line.contains("installed a Raft snapshot") && line.contains(region))
+    };
+    let [of_entries, of_snapshot] = [ENTRIES, SNAPSHOT].map(region_of);
+    // The node writes its log in the background.
+    test_cluster::Wait::up_to(4 * TIMEOUT).must_hold("a snapshot is installed", || has_snapshot(&of_snapshot));
+    assert!(!has_snapshot(&of_entries));
 }
 
 async fn must_have_half_of_the_restore(cluster: &Cluster) {

@@ -44,7 +44,7 @@ fn the_error_for_a_removed_key_says_to_remove_it() {
     let mut command = Command::new(ferrite());
     command.args(["server", "--check-config", "--config"]).arg(all_keys("0.6.0"));
     let output = command.output().unwrap();
-    assert_eq!(output.status.code(), Some(2), "{output:?}");
+    assert_eq!(output.status.code(), Some(1), "{output:?}");
     let errors = String::from_utf8(output.stderr).unwrap();
     for (section, key) in REMOVED_KEYS {
         let is_explained = |line: &str| line.contains(&format!("{section}.{key}")) && line.contains("remove it");

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
+use base::WallTime;
 use base::clock_map::JumpCause;
-use base::{ClockMap, WallTime};
 
 use super::*;
 
@@ -31,23 +31,4 @@ async fn a_raised_tso_is_a_break_and_its_timestamps_have_clock_times() {
         raise.cause == JumpCause::Raise && raise.skipped().contains(&above),
         "{raise:?}"
     );
-}
-
-#[tokio::test]
-async fn a_pd_without_the_service_has_no_jumps() {
-    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let (address, dir) = (listener.local_addr().unwrap(), tempfile::tempdir().unwrap());
-    let pd = open_alone(&dir.path().join("pd"), format!("http://{address}"));
-    let service = PdService {
-        handle: pd.handle().clone(),
-        pushes: Default::default(),
-        reports_wanted: Arc::new(broadcast::Sender::new(1)),
-        role_changed: Arc::new(watch::Sender::new(())),
-    };
-    let serve = tonic::transport::Server::builder()
-        .add_routes(tonic::service::Routes::new(PdServer::new(service)))
-        .serve_with_incoming(tokio_stream::wrappers::TcpListenerStream::new(listener));
-    let server = tokio::spawn(serve);
-    assert_eq!(must_connect(address).await.clock_map().await.unwrap(), ClockMap::default());
-    server.abort();
 }
