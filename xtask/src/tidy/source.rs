@@ -38,6 +38,8 @@ const SHELLS: &[&str] = &[
     "crates/raftstore/src/log/engine",
     "crates/raftstore/src/log/files.rs",
     "crates/raftstore/src/log/synced_marker.rs",
+    "crates/raftstore/src/log_file",
+    "crates/raftstore/src/migrate/raft_log.rs",
     "crates/raftstore/src/snapshot/file.rs",
     "crates/txn/src/scheduler/map.rs",
     "crates/pd/src/shell",
