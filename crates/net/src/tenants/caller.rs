@@ -6,6 +6,7 @@ use std::sync::Arc;
 use axum::http::{Extensions, HeaderMap, HeaderName, HeaderValue};
 use base::codec::first_key_from;
 use parking_lot::RwLock;
+use proto::error_code::ErrorCode;
 use proto::ferrite_tenant::{Access, Certificate};
 use tonic::Status;
 
@@ -128,7 +129,8 @@ impl Caller {
             let keys = tenant.rights.keys(Access::Read);
             // An empty range would still reveal the region's progress.
             if !keys.contains(&start) || !keys.covers(&start, &end) {
-                return Err(tenant.deny("cdcpb.ChangeData/EventFeed", "read this range"));
+                let denial = tenant.deny("cdcpb.ChangeData/EventFeed", "read this range");
+                return Err(ErrorCode::NoGrant.attach(denial));
             }
         }
         identity.registry.rules().check_open(&start, &end)
