@@ -88,7 +88,10 @@ mod tests {
 
     #[test]
     fn every_campaign_has_a_step() {
-        for campaign in Cli::command().find_subcommand("cluster").unwrap().get_subcommands() {
+        let cli = Cli::command();
+        let commands = cli.find_subcommand("cluster").unwrap().get_subcommands();
+        // `fixtures` tests nothing: it writes the files of a release.
+        for campaign in commands.filter(|command| command.get_name() != "fixtures") {
             let runs_it = |step: &Step| {
                 step.command(7)
                     .get_args()
