@@ -76,7 +76,7 @@ impl From<transaction::Error> for WireError {
 
 /// The text for an exceeded deadline. The Go client matches it.
 const DEADLINE: &str = "deadline is exceeded";
-/// The text for an unknown outcome. Programs that use TiKV's clients match its first words, as the manual tells them to.
+/// The text for an unknown outcome. Programs that use TiKV's clients match its first words, as the manual advises.
 pub const UNDETERMINED: &str = "result is undetermined: the write may or may not have taken place";
 
 /// Converts the error of a raw request. Logs the errors that need an operator's attention.

@@ -11,7 +11,7 @@
 //!
 //! Releases 0.3.0 to 0.6.0 converted a key in the same order, before they wrote or deleted it. A key that they changed therefore
 //! has no raw record. If a record differs from its key, proxies of both layouts have written the key, or a restore has brought
-//! the record back. Nothing tells which value is the later one, so both stay until the operator [chooses](Prefer).
+//! the record back. Nothing shows which value is the later one, so both stay until the operator [chooses](Prefer).
 //!
 //! A raw record does not name its pool: `app2x` is the key `2x` of the prefix `app`, and the key `x` of `app2`. Another
 //! application's value can also look like a record. [`Ownership`] holds what the operator has said about that.

@@ -2,7 +2,7 @@
 
 use super::*;
 
-/// The section and name of each key that an upgrade step in the changelog tells users to remove.
+/// The section and name of each key that users must remove in an upgrade step of the changelog.
 const REMOVED_KEYS: [(&str, &str); 1] = [("engine", "kind")];
 
 fn all_keys(release: &str) -> PathBuf {
