@@ -40,7 +40,7 @@ pub struct Args {
     clients: u64,
     /// Duration of each measurement.
     #[arg(long, default_value = "5s")]
-    duration: base::Span,
+    duration: base::TimeSpan,
     /// Number of pairs of measurements.
     #[arg(long, default_value_t = spread::ROUNDS, value_parser = spread::rounds_parser())]
     rounds: usize,

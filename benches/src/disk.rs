@@ -57,7 +57,7 @@ pub struct Args {
     together: bool,
     /// A load has ended when the store has hardly computed or written for this long.
     #[arg(long, default_value_t = store::QUIET)]
-    quiet: base::Span,
+    quiet: base::TimeSpan,
     #[command(flatten)]
     method: Method,
     #[command(flatten)]

@@ -38,7 +38,7 @@ pub struct Args {
     memory: ByteSize,
     /// The load continues after the last phase until it has run this long.
     #[arg(long, default_value = "1h")]
-    duration: base::Span,
+    duration: base::TimeSpan,
     /// Puts per second. Each follows a get that verifies the old value.
     #[arg(long, default_value_t = 200, value_parser = clap::value_parser!(u32).range(1..))]
     rate: u32,

@@ -33,7 +33,7 @@ pub struct Args {
     only: Vec<Workload>,
     /// Duration of each workload in each round. A warm-up precedes its first round.
     #[arg(long, default_value = "10s")]
-    duration: base::Span,
+    duration: base::TimeSpan,
     /// Rows in each of sysbench's four tables.
     #[arg(long, default_value_t = 50_000, value_parser = clap::value_parser!(u64).range(100..))]
     table_rows: u64,

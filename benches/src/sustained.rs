@@ -10,7 +10,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use base::{ByteSize, Span};
+use base::{ByteSize, TimeSpan};
 use futures::future::try_join_all;
 
 use self::db_bench::DbBench;
@@ -27,7 +27,7 @@ const VALUE_BYTES: u64 = 1024;
 pub struct Args {
     /// Duration of the writes on each system.
     #[arg(long, default_value = "10m")]
-    duration: Span,
+    duration: TimeSpan,
     /// Size of the keys and values, which are loaded first.
     #[arg(long, default_value = "1GiB")]
     size: ByteSize,

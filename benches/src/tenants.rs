@@ -37,7 +37,7 @@ pub struct Args {
     rate: u64,
     /// Duration of each measurement.
     #[arg(long, default_value = "10s")]
-    duration: base::Span,
+    duration: base::TimeSpan,
     /// Number of pairs of measurements.
     #[arg(long, default_value_t = 3, value_parser = spread::rounds_parser())]
     rounds: usize,

@@ -75,13 +75,13 @@ pub struct Args {
     bytes_in_flight: base::ByteSize,
     /// Duration of each workload in each round.
     #[arg(long, default_value = "6s")]
-    duration: base::Span,
+    duration: base::TimeSpan,
     /// Duration of the warm-up before each workload [default: a quarter of --duration].
     #[arg(long)]
-    warm_up: Option<base::Span>,
+    warm_up: Option<base::TimeSpan>,
     /// The longest wait for the servers to become idle, after a load and before `idle` and `footprint`.
     #[arg(long, default_value = "2m")]
-    settle: base::Span,
+    settle: base::TimeSpan,
     /// Compare this build with a grant for the client's keys, and without any. Both use TLS.
     #[arg(long, conflicts_with_all = ["baseline", "builds", "pd"])]
     grants: bool,

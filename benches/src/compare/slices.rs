@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use anyhow::Result;
-use base::{MonoTime, Span};
+use base::{MonoTime, TimeSpan};
 
 use super::cluster::Cluster;
 use super::results::{Figure, Sample};
@@ -104,9 +104,9 @@ impl Account {
 }
 
 fn parse_slice(text: &str) -> Result<Duration, String> {
-    let Span(slice) = text.parse::<Span>()?;
+    let TimeSpan(slice) = text.parse::<TimeSpan>()?;
     if slice < SLICE_MIN {
-        return Err(format!("expected at least {}", Span(SLICE_MIN)));
+        return Err(format!("expected at least {}", TimeSpan(SLICE_MIN)));
     }
     Ok(slice)
 }

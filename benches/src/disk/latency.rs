@@ -10,7 +10,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use base::{ByteSize, MonoTime, Span};
+use base::{ByteSize, MonoTime, TimeSpan};
 use futures::future::try_join_all;
 use futures::{StreamExt, TryStreamExt, stream};
 
@@ -41,16 +41,16 @@ pub struct Args {
     size: ByteSize,
     /// Duration of the writes at the fixed rate.
     #[arg(long, default_value = "20m")]
-    duration: Span,
+    duration: TimeSpan,
     /// Values per second [default: half the maximum of the baseline, or else of the first build].
     #[arg(long, value_parser = clap::value_parser!(u32).range(64..=1_000_000))]
     rate: Option<u32>,
     /// Duration of the closed loop that finds the maximum rate.
     #[arg(long, default_value = "30s", conflicts_with = "rate")]
-    peak_duration: Span,
+    peak_duration: TimeSpan,
     /// The pause before each backup and each move of the region.
     #[arg(long, default_value = "30s")]
-    pause: Span,
+    pause: TimeSpan,
     /// Run all builds at the same time. Each has its own volume, but they share the cores.
     #[arg(long)]
     together: bool,

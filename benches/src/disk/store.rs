@@ -4,7 +4,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use base::{ByteSize, MonoTime, Span};
+use base::{ByteSize, MonoTime, TimeSpan};
 
 use super::case::Case;
 use super::records::Records;
@@ -13,7 +13,7 @@ use crate::compare::cluster::{Cluster, Setup};
 use crate::volume::{Limits, Volume};
 
 /// The compactions that a write burst has deferred start within this time.
-pub const QUIET: Span = Span::secs(6);
+pub const QUIET: TimeSpan = TimeSpan::secs(6);
 const QUIET_TIMEOUT: Duration = Duration::from_secs(3600);
 const POLL: Duration = Duration::from_millis(500);
 /// An idle store uses less between two polls, for its timers and disk probes. Reads do not count, because the scrub never ends.

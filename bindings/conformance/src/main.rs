@@ -65,7 +65,7 @@ enum Verb {
         operations: u64,
         /// The interval between store restarts.
         #[arg(long, default_value = "30s")]
-        restart_every: base::Span,
+        restart_every: base::TimeSpan,
     },
     /// Run random transactions in all languages while stores restart. Exits with 1 if a commit has only some of its writes.
     Atomicity {
@@ -80,7 +80,7 @@ enum Verb {
         seed: u64,
         /// How long new transactions are started.
         #[arg(long, default_value = "5s")]
-        duration: base::Span,
+        duration: base::TimeSpan,
     },
     /// Act as the Rust program of `atomicity`.
     #[command(hide = true)]

@@ -560,6 +560,6 @@ fn named(line: &Line) -> impl Iterator<Item = (&str, &str)> {
 }
 
 fn span(text: &str) -> Result<Duration> {
-    let span: base::Span = text.parse().map_err(|error| anyhow::anyhow!("{text}: {error}"))?;
+    let span: base::TimeSpan = text.parse().map_err(|error| anyhow::anyhow!("{text}: {error}"))?;
     Ok(span.0)
 }

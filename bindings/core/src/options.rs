@@ -4,7 +4,7 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use base::secret::{hide, is_key_text};
-use base::{Span, Ts};
+use base::{TimeSpan, Ts};
 use client::{
     Api, ClientOptions, Isolation, KeyRange, Keyspace, LeaseOptions, LockWait, Profile, ReadFrom, RunOptions, ScanOptions,
     TlsOptions, TxnOptions, WatchOptions,
@@ -227,7 +227,7 @@ fn flag(name: &str, value: &str) -> Result<bool, Failure> {
 }
 
 fn time(name: &str, value: &str) -> Result<Duration, Failure> {
-    parse::<Span>(name, value, "a duration such as 500ms or 5s").map(|span| span.0)
+    parse::<TimeSpan>(name, value, "a duration such as 500ms or 5s").map(|span| span.0)
 }
 
 fn connections(name: &str, value: &str) -> Result<usize, Failure> {

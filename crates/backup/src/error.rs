@@ -132,7 +132,7 @@ pub enum Error {
     #[error("the log in {location} is incomplete: {reason}; check that its storage is mounted, and was not rolled back")]
     LogLost { location: String, reason: &'static str },
     #[error("the change feed has made no progress for {0}; check `ferrite ctl status`, and this machine's network")]
-    FeedStalled(base::Span),
+    FeedStalled(base::TimeSpan),
     #[error("a helper was lost during a segment of the log; see `ferrite ctl backup schedule`")]
     HelperLost,
     #[error(

@@ -38,7 +38,7 @@ pub use file_lock::FileLock;
 pub use ids::{ClusterId, PeerId, RegionId, StoreId, Ts};
 pub use key_range::KeyRange;
 pub use level::{ClusterLevel, SharedLevel};
-pub use size::{ByteSize, Span};
+pub use size::{ByteSize, TimeSpan};
 pub use time::{MonoTime, WallTime};
 pub use timings::Timings;
 

@@ -12,7 +12,7 @@ pub struct ByteSize(pub u64);
 
 /// A duration with a unit: `"100ms"`, `"1.5s"`, `"1h30m"`, `"7d"`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Span(pub Duration);
+pub struct TimeSpan(pub Duration);
 
 impl ByteSize {
     pub const fn kib(n: u64) -> ByteSize {
@@ -29,12 +29,12 @@ impl ByteSize {
     }
 }
 
-impl Span {
-    pub const fn millis(n: u64) -> Span {
-        Span(Duration::from_millis(n))
+impl TimeSpan {
+    pub const fn millis(n: u64) -> TimeSpan {
+        TimeSpan(Duration::from_millis(n))
     }
-    pub const fn secs(n: u64) -> Span {
-        Span(Duration::from_secs(n))
+    pub const fn secs(n: u64) -> TimeSpan {
+        TimeSpan(Duration::from_secs(n))
     }
 }
 
@@ -93,15 +93,15 @@ impl FromStr for ByteSize {
     }
 }
 
-impl FromStr for Span {
+impl FromStr for TimeSpan {
     type Err = String;
-    fn from_str(text: &str) -> Result<Span, String> {
+    fn from_str(text: &str) -> Result<TimeSpan, String> {
         let nanos = parse_nanos(text).ok_or_else(|| format!("`{text}`: expected a duration such as 100ms, 1.5s, 1h30m or 7d"))?;
         if nanos >= VALUE_LIMIT {
             let days = Duration::from_nanos(VALUE_LIMIT).as_secs() / 86_400;
             return Err(format!("`{text}` is too long: expected at most {days}d"));
         }
-        Ok(Span(Duration::from_nanos(nanos)))
+        Ok(TimeSpan(Duration::from_nanos(nanos)))
     }
 }
 
@@ -133,7 +133,7 @@ impl fmt::Display for ByteSize {
     }
 }
 
-impl fmt::Display for Span {
+impl fmt::Display for TimeSpan {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let nanos = self.0.as_nanos() as u64;
         let (name, factor) = SPAN_UNITS
@@ -175,7 +175,7 @@ macro_rules! as_text {
     };
 }
 as_text!(ByteSize, "a size such as \"64MiB\"");
-as_text!(Span, "a duration such as \"100ms\"");
+as_text!(TimeSpan, "a duration such as \"100ms\"");
 
 #[cfg(test)]
 mod tests {
@@ -204,10 +204,10 @@ mod tests {
             ("5 s", 5000),
             ("0", 0),
         ] {
-            assert_eq!(text.parse(), Ok(Span::millis(millis)), "{text}");
+            assert_eq!(text.parse(), Ok(TimeSpan::millis(millis)), "{text}");
         }
-        assert_eq!(Span::millis(1500).to_string(), "1500ms");
-        assert_eq!(Span::secs(60).to_string(), "1m");
+        assert_eq!(TimeSpan::millis(1500).to_string(), "1500ms");
+        assert_eq!(TimeSpan::secs(60).to_string(), "1m");
     }
 
     #[test]
@@ -218,10 +218,10 @@ mod tests {
         }
         for text in ["99999999999h", "106752d", "100000d100000d", "99999999999h1s"] {
             let expected = format!("`{text}` is too long: expected at most 106751d");
-            assert_eq!(text.parse::<Span>(), Err(expected));
+            assert_eq!(text.parse::<TimeSpan>(), Err(expected));
         }
         assert_eq!("8388607TiB".parse(), Ok(ByteSize(8_388_607 << 40)));
-        assert_eq!("106751d".parse(), Ok(Span::secs(106_751 * 86_400)));
+        assert_eq!("106751d".parse(), Ok(TimeSpan::secs(106_751 * 86_400)));
     }
 
     #[test]
@@ -238,8 +238,8 @@ mod tests {
             "99999999999999999999TiB",
         ] {
             assert!(text.parse::<ByteSize>().is_err(), "size {text}");
-            assert!(text.parse::<Span>().is_err(), "span {text}");
+            assert!(text.parse::<TimeSpan>().is_err(), "span {text}");
         }
-        assert!("100".parse::<Span>().is_err(), "a span without a unit");
+        assert!("100".parse::<TimeSpan>().is_err(), "a span without a unit");
     }
 }

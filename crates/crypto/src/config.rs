@@ -1,6 +1,6 @@
 //! The section `[security.encryption]`, which has TiKV's keys.
 
-use base::{Span, section};
+use base::{TimeSpan, section};
 use serde::{Deserialize, Serialize};
 
 use crate::KeySource;
@@ -13,7 +13,7 @@ section! { "security.encryption",
         /// `aes256-ctr` mean `aes256-gcm`. `plaintext` writes new data unencrypted, and uses the master key only to read.
         pub data_encryption_method: Method = Method::Auto,
         /// Age at which the data key for new files is replaced. At least 1s.
-        pub data_key_rotation_period: Span = Span::secs(7 * 86_400),
+        pub data_key_rotation_period: TimeSpan = TimeSpan::secs(7 * 86_400),
         /// A key of 64 hexadecimal digits: `{ type = "file", path = "FILE" }`, or `{ type = "command", command = ["PROGRAM",
         /// "ARGUMENT"] }` for a program that prints it. Type `plaintext` means none.
         pub master_key: KeySource = KeySource::Plaintext {},
@@ -73,7 +73,7 @@ impl EncryptionConfig {
                 add(&format!("{name} has an empty command: expected a program and its arguments"));
             }
         }
-        if self.data_key_rotation_period < Span::secs(1) {
+        if self.data_key_rotation_period < TimeSpan::secs(1) {
             let period = self.data_key_rotation_period;
             add(&format!("data-key-rotation-period = {period}: expected at least 1s"));
         }

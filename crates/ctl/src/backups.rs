@@ -14,7 +14,7 @@ use anyhow::{Result, ensure};
 use backup::catalog::Summary;
 use backup::log::Target;
 use backup::{BackupConfig, Location, ReadOptions, Report};
-use base::{ByteSize, MonoTime, Span, Ts};
+use base::{ByteSize, MonoTime, TimeSpan, Ts};
 use client::{Api, Keyspace};
 use proto::ferrite_backup::Format;
 use recovery::{Cluster, CreateOptions, Destination, Kind, Outcome, Plan, RestoreOptions, Selection};
@@ -116,8 +116,8 @@ struct CreateArgs {
     #[arg(long, value_name = "SIZE", value_parser = parse_rate)]
     rate_limit: Option<u64>,
     /// Hold back GC for this long, such as 26h, so that the backup can be the base of the next one.
-    #[arg(long, value_name = "SPAN", value_parser = str::parse::<Span>)]
-    keep_history: Option<Span>,
+    #[arg(long, value_name = "SPAN", value_parser = str::parse::<TimeSpan>)]
+    keep_history: Option<TimeSpan>,
     /// Succeed even if the selected keys have no data.
     #[arg(long)]
     allow_empty: bool,

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{bail, ensure};
-use base::{ByteSize, Span};
+use base::{ByteSize, TimeSpan};
 use bytes::Bytes;
 use client::{KeyRange, RawClient, ScanOptions};
 use futures::{Stream, TryStreamExt};
@@ -41,8 +41,8 @@ pub struct PutArgs {
     #[arg(long, value_name = "FILE", conflicts_with = "value")]
     value_file: Option<PathBuf>,
     /// Time to live in whole seconds, such as 90s or 1h. For a raw key, it requires API V1TTL or V2.
-    #[arg(long, value_name = "SPAN", value_parser = str::parse::<Span>)]
-    ttl: Option<Span>,
+    #[arg(long, value_name = "SPAN", value_parser = str::parse::<TimeSpan>)]
+    ttl: Option<TimeSpan>,
     /// An exact time to live in milliseconds, for a transactional key.
     #[arg(long, value_name = "N", requires = "txn", conflicts_with = "ttl")]
     pub ttl_ms: Option<u64>,

@@ -3,7 +3,7 @@
 use std::io::Write;
 
 use anyhow::ensure;
-use base::{ByteSize, Span};
+use base::{ByteSize, TimeSpan};
 use proto::ferrite_pd::{KeyspacesRequest, MakeKeyspaceRequest};
 use proto::ferrite_tenant::change::Kind;
 use proto::ferrite_tenant::{Priority, SetQuota, SetState, Usage};
@@ -63,7 +63,7 @@ enum Action {
         rate: Option<u64>,
         /// How long old versions stay readable, such as 10m or 7d, instead of pd.gc-life-time. GC removes older ones permanently.
         #[arg(long = "gc-life-time", value_name = "SPAN", value_parser = parse_life_time, group = "quota")]
-        gc_life: Option<Span>,
+        gc_life: Option<TimeSpan>,
         /// Its share of a busy store: low, medium or high. Its requests cannot ask for more.
         #[arg(long, value_parser = parse_priority, group = "quota")]
         priority: Option<Priority>,
@@ -146,7 +146,7 @@ async fn usage(args: &Args, out: &mut Output<impl Write>) -> anyhow::Result<()> 
     let row = |(keyspace, usage): (&KeyspaceMeta, &Usage)| {
         let found = limited.binary_search_by_key(&keyspace.id, |limited| limited.id);
         let quota = found.ok().and_then(|at| limited[at].quota).unwrap_or_default();
-        let life = (quota.gc_life_time_ms > 0).then(|| Span::millis(quota.gc_life_time_ms).to_string());
+        let life = (quota.gc_life_time_ms > 0).then(|| TimeSpan::millis(quota.gc_life_time_ms).to_string());
         let priority = PRIORITIES.into_iter().find(|(_, priority)| *priority == quota.priority());
         let mut row = fields(keyspace);
         row.extend([
@@ -211,8 +211,8 @@ fn parse_space(text: &str) -> Result<ByteSize, String> {
     }
 }
 
-fn parse_life_time(text: &str) -> Result<Span, String> {
-    if text == "0" { Ok(Span::millis(0)) } else { text.parse() }
+fn parse_life_time(text: &str) -> Result<TimeSpan, String> {
+    if text == "0" { Ok(TimeSpan::millis(0)) } else { text.parse() }
 }
 
 fn parse_priority(text: &str) -> Result<Priority, &'static str> {

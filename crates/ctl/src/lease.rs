@@ -9,7 +9,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Result, bail, ensure};
-use base::Span;
+use base::TimeSpan;
 use client::LeaseOptions;
 
 use super::Args;
@@ -42,11 +42,11 @@ pub struct LockArgs {
     /// The lock's transactional key, which must not hold other data.
     name: String,
     /// How long the lock outlives this process if that dies, from 100ms to 24h.
-    #[arg(long, value_name = "SPAN", default_value = "10s", value_parser = str::parse::<Span>)]
-    ttl: Span,
+    #[arg(long, value_name = "SPAN", default_value = "10s", value_parser = str::parse::<TimeSpan>)]
+    ttl: TimeSpan,
     /// Give up after this time; 0 makes one attempt [default: never].
-    #[arg(long, value_name = "SPAN", value_parser = str::parse::<Span>)]
-    wait: Option<Span>,
+    #[arg(long, value_name = "SPAN", value_parser = str::parse::<TimeSpan>)]
+    wait: Option<TimeSpan>,
     /// What --holder prints while the command runs, such as this machine's name.
     #[arg(long)]
     value: Option<String>,
@@ -61,7 +61,7 @@ pub struct LockArgs {
 pub async fn run(args: &Args, mut out: Output<impl Write>, lock: &LockArgs) -> Result<ExitCode> {
     let key = out.form.parse_key(&lock.name)?;
     let mut options = LeaseOptions::new(lock.ttl.0).value(out.form.parse(lock.value.as_deref().unwrap_or_default())?);
-    if let Some(Span(wait)) = lock.wait {
+    if let Some(TimeSpan(wait)) = lock.wait {
         options = options.wait(wait);
     }
     let client = super::connect_txn(args).await?;

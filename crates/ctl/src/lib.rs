@@ -62,7 +62,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use base::{Span, Timings};
+use base::{TimeSpan, Timings};
 use bytes::Bytes;
 use client::{Api, ClientOptions, Hint, Identity, Keyspace, RawClient, TlsOptions, TxnClient};
 use futures::FutureExt;
@@ -129,8 +129,8 @@ pub struct Args {
     #[arg(long, value_name = "NAME|ID", global = true, help_heading = "Connection")]
     pub keyspace: Option<String>,
     /// Timeout of one request, including retries.
-    #[arg(long, value_name = "SPAN", default_value = "5s", value_parser = str::parse::<Span>, global = true, help_heading = "Connection")]
-    pub timeout: Span,
+    #[arg(long, value_name = "SPAN", default_value = "5s", value_parser = str::parse::<TimeSpan>, global = true, help_heading = "Connection")]
+    pub timeout: TimeSpan,
     /// Read and print keys and values as hexadecimal.
     #[arg(long, global = true, help_heading = "Output")]
     pub hex: bool,

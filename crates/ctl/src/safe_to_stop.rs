@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use std::io::Write;
 use std::time::Duration;
 
-use base::{MonoTime, Span};
+use base::{MonoTime, TimeSpan};
 use bytes::Bytes;
 use client::RawClient;
 use dashboard::{Client, Condition, Health};
@@ -45,8 +45,8 @@ pub struct SafeToStopArgs {
     /// An advertised address, a store id, a PD member's name, or a host for all nodes on it.
     node: String,
     /// Repeat the check for this long, until it is safe.
-    #[arg(long, value_name = "SPAN", value_parser = str::parse::<Span>)]
-    wait: Option<Span>,
+    #[arg(long, value_name = "SPAN", value_parser = str::parse::<TimeSpan>)]
+    wait: Option<TimeSpan>,
 }
 
 /// Returns true if it is safe.

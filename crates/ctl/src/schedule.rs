@@ -5,7 +5,7 @@ use std::io::Write;
 use std::time::Duration;
 
 use anyhow::{bail, ensure};
-use base::{MonoTime, Span};
+use base::{MonoTime, TimeSpan};
 use client::RawClient;
 use proto::ferrite_pd::add_operator_request::Kind as Order;
 use proto::ferrite_pd::pd_peers_client::PdPeersClient;
@@ -139,8 +139,8 @@ enum SchedulerAction {
     /// Pause a scheduler for a while, such as 10m.
     Pause {
         scheduler: Name,
-        #[arg(value_name = "SPAN", value_parser = str::parse::<Span>)]
-        time: Span,
+        #[arg(value_name = "SPAN", value_parser = str::parse::<TimeSpan>)]
+        time: TimeSpan,
     },
     /// Resume a paused scheduler.
     Resume { scheduler: Name },

@@ -4,7 +4,7 @@ use std::io::{self, BufRead, IsTerminal, Write};
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
-use base::Span;
+use base::TimeSpan;
 use bytes::Bytes;
 use client::{Isolation, KeyRange, ScanOptions, Transaction, TxnClient, TxnOptions};
 use futures::TryStreamExt;
@@ -122,7 +122,7 @@ async fn run_with_retries(client: &TxnClient, out: &mut Output<impl Write>, time
 }
 
 pub fn parse_ttl(text: &str) -> anyhow::Result<Duration> {
-    let Span(ttl) = text.parse::<Span>().map_err(anyhow::Error::msg)?;
+    let TimeSpan(ttl) = text.parse::<TimeSpan>().map_err(anyhow::Error::msg)?;
     ensure!(!ttl.is_zero(), "a TTL of zero is invalid: delete the key instead");
     Ok(ttl)
 }

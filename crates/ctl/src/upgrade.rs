@@ -4,7 +4,7 @@ use std::io::Write;
 use std::time::Duration;
 
 use anyhow::{anyhow, bail, ensure};
-use base::{ClusterLevel, MonoTime, Span};
+use base::{ClusterLevel, MonoTime, TimeSpan};
 use dashboard::upgrade::{Node, Survey};
 use dashboard::{Client, Error};
 use net::addr::strip_scheme;
@@ -43,8 +43,8 @@ enum Action {
         #[arg(long)]
         yes: bool,
         /// Retry for this long, for example during a rolling restart.
-        #[arg(long, value_name = "SPAN", default_value = "0s", value_parser = str::parse::<Span>)]
-        wait: Span,
+        #[arg(long, value_name = "SPAN", default_value = "0s", value_parser = str::parse::<TimeSpan>)]
+        wait: TimeSpan,
     },
 }
 

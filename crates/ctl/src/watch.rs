@@ -3,7 +3,7 @@
 use std::io::Write;
 use std::time::Duration;
 
-use base::{Span, Ts, WallTime};
+use base::{TimeSpan, Ts, WallTime};
 use client::{Change, ChangeBatch, ChangeKind, KeyRange, WatchError, WatchOptions};
 use futures::TryStreamExt;
 use serde_json::Value;
@@ -48,8 +48,8 @@ pub struct WatchArgs {
     #[arg(long)]
     spill_to_disk: bool,
     /// Print a checkpoint after this time without a change, such as 5s.
-    #[arg(long, value_name = "SPAN", value_parser = str::parse::<Span>)]
-    progress: Option<Span>,
+    #[arg(long, value_name = "SPAN", value_parser = str::parse::<TimeSpan>)]
+    progress: Option<TimeSpan>,
     /// Exit after this many changes; 0 for never.
     #[arg(long, default_value_t = 0)]
     limit: usize,

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use base::{ByteSize, Span, section};
+use base::{ByteSize, TimeSpan, section};
 use engine::Resources;
 
 /// A leader reports a peer as down after this many election timeouts without a message.
@@ -12,7 +12,7 @@ section! { "raft",
     /// Replication of regions.
     pub struct Config {
         /// Length of a Raft tick. From "10ms" to "10s". Use the same value on all stores. Fixed at start.
-        pub tick: Span = Span::millis(100),
+        pub tick: TimeSpan = TimeSpan::millis(100),
         /// Minimum election timeout, in ticks. Each peer picks a random timeout of up to 1.5 times this. Must exceed
         /// `heartbeat-ticks`. Use the same value on all stores. Fixed at start.
         pub election_ticks: u32 = 10,
@@ -20,7 +20,7 @@ section! { "raft",
         pub heartbeat_ticks: u32 = 2,
         /// How long a leader serves reads locally after a quorum acknowledged it. At most `(election-ticks - 2) * tick` of every
         /// store; PD rejects a store that violates this. "0ms" confirms every read with a quorum. Fixed at start.
-        pub lease: Span = Span::millis(800),
+        pub lease: TimeSpan = TimeSpan::millis(800),
         /// Maximum size of a Raft entry, and therefore of a write request. At most "64MiB". Fixed at start.
         pub entry_max: ByteSize = ByteSize::mib(8),
         /// Maximum size of the entries in one message to a follower. Fixed at start.
@@ -35,13 +35,13 @@ section! { "raft",
         /// four times as high while a follower catches up after a snapshot. Fixed at start.
         pub log_bytes_max: ByteSize = ByteSize::mib(64),
         /// How often the storage engine is synced so that the Raft log can be compacted. Fixed at start.
-        pub flush_interval: Span = Span::secs(10),
+        pub flush_interval: TimeSpan = TimeSpan::secs(10),
         /// How often a leader reports an unchanged region to PD. Fixed at start.
-        pub region_heartbeat: Span = Span::secs(60),
+        pub region_heartbeat: TimeSpan = TimeSpan::secs(60),
         /// Idle time after which a region hibernates: it stops ticking and sending messages, but still serves reads. It is
         /// shorter while over a thousand regions are awake. "0ms" disables hibernation, and with it the pacing of elections.
         /// Fixed at start.
-        pub hibernate_after: Span = Span::secs(10),
+        pub hibernate_after: TimeSpan = TimeSpan::secs(10),
         /// Target size of the regions that a split creates, in uncompressed bytes of keys and values. From "64KiB" to "10GiB".
         /// Fixed at start.
         pub region_split_size: ByteSize = ByteSize::mib(96),
@@ -157,7 +157,7 @@ impl Config {
             format!(
                 "raft.lease = {}: expected at most (raft.election-ticks - 2) * raft.tick ({})",
                 self.lease,
-                Span(lease_max)
+                TimeSpan(lease_max)
             ),
         );
         check(

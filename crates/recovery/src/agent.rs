@@ -12,7 +12,7 @@ mod worker;
 use std::fmt;
 
 use backup::Location;
-use base::Span;
+use base::TimeSpan;
 use base::log::chain;
 use proto::ferrite_agent::Outcome;
 
@@ -37,7 +37,7 @@ pub enum Error {
     #[error("destination {name} has changed from {old} to {new}; change it back, or restart the agent")]
     PlaceChanged { name: String, old: String, new: String },
     #[error("it has made no progress for {0}; check its storage")]
-    Stalled(Span),
+    Stalled(TimeSpan),
     #[error("its follower has ended by itself; see the agent's log")]
     FollowerEnded,
     #[error(

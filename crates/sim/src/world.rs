@@ -24,7 +24,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use base::{MonoTime, Span, StoreId};
+use base::{MonoTime, StoreId, TimeSpan};
 use bytes::Bytes;
 use history::History;
 use parking_lot::Mutex;
@@ -245,11 +245,11 @@ impl World {
             options.stores
         );
         let config = Config {
-            lease: Span(options.lease),
-            hibernate_after: Span(options.hibernate_after),
+            lease: TimeSpan(options.lease),
+            hibernate_after: TimeSpan(options.hibernate_after),
             log_entries_max: options.log_entries_max,
-            region_heartbeat: Span(options.region_heartbeat),
-            flush_interval: Span(options.flush_interval),
+            region_heartbeat: TimeSpan(options.region_heartbeat),
+            flush_interval: TimeSpan(options.flush_interval),
             region_split_keys: options.region_split_keys,
             region_max_keys: options.region_split_keys * 3 / 2,
             ..Config::default()

@@ -7,7 +7,7 @@ mod download;
 use std::sync::Arc;
 use std::time::Duration;
 
-use base::{MonoTime, Span};
+use base::{MonoTime, TimeSpan};
 use blob_store::{FRAME, Key, Presence, SHARED_SPACE, SpaceId, Spool, Store, Upload, Used};
 use bytes::Bytes;
 use futures::StreamExt as _;
@@ -82,7 +82,7 @@ pub struct Cache {
 /// Limits on how slowly a client may send.
 #[derive(Clone, Copy, Debug)]
 pub struct Pace {
-    pub idle: Span,
+    pub idle: TimeSpan,
     rate_min: u64,
 }
 

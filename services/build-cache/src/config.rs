@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 use base::log::LogFormat;
 use base::options::SectionDoc;
-use base::{ByteSize, Span, section};
+use base::{ByteSize, TimeSpan, section};
 use chassis::config::LogConfig;
 use chassis::{ConfigErrors, Configuration, ferrite_section};
 use serde::{Deserialize, Serialize};
@@ -84,7 +84,7 @@ section! { "server",
         pub uploads_max: usize = 2_000,
         /// Timeout for request headers and for a pause within a request body. A client that stops reading a response gets ten
         /// times as long. 1s to 10m. Fixed at start.
-        pub idle: Span = Span::secs(30),
+        pub idle: TimeSpan = TimeSpan::secs(30),
         /// Minimum average upload rate per second, enforced once an upload has lasted for `idle`. 0 to 1MiB. Fixed at start.
         pub upload_rate_min: ByteSize = ByteSize::kib(1),
         /// Network threads; 0 means one per core. At most 256. Fixed at start.
@@ -95,7 +95,7 @@ section! { "server",
         /// at start.
         pub memory_max: ByteSize = ByteSize::mib(128),
         /// How long a shutdown waits for requests in flight. At most 1m. Fixed at start.
-        pub drain: Span = Span::secs(5),
+        pub drain: TimeSpan = TimeSpan::secs(5),
     }
 }
 
@@ -112,7 +112,7 @@ section! { "store",
         /// Free disk space to maintain by eviction; 0 means 2 % of the disk, at most 1GiB. Fixed at start.
         pub disk_free_min: ByteSize = ByteSize(0),
         /// Evict blobs that were not used for this long; 0s disables this. Fixed at start.
-        pub age_max: Span = Span::secs(0),
+        pub age_max: TimeSpan = TimeSpan::secs(0),
         /// `never` acknowledges uploads without fsync: a power failure can lose them, but corrupt data is never served.
         /// `always` acknowledges them after fsync. Fixed at start.
         pub sync: Sync = Sync::Never,
@@ -176,7 +176,7 @@ ferrite_section! {
         pub prefix: String = "build-cache/".into(),
         /// TTL of blobs; blobs in use are renewed after half of it. Requires `v1ttl` or `v2`. With 0s, only purges free space.
         /// Fixed at start.
-        pub ttl: Span = Span::secs(0),
+        pub ttl: TimeSpan = TimeSpan::secs(0),
         /// Maximum compressed size of a blob that is sent to the cluster. Fixed at start.
         pub blob_max: ByteSize = ByteSize::mib(256),
         /// `read`, `write-back` (send from a queue after acknowledging the upload) or `write-through` (send first). Fixed at
@@ -187,7 +187,7 @@ ferrite_section! {
         /// Maximum number of blobs queued for sending; further blobs are not sent. 1 to 1000000. Fixed at start.
         pub queue_max: usize = 10_000,
         /// Timeout of each request, which transfers up to 1 MiB. A timeout counts as a miss. 100ms to 5m. Fixed at start.
-        pub timeout: Span = Span::secs(5),
+        pub timeout: TimeSpan = TimeSpan::secs(5),
     }
 }
 
@@ -199,7 +199,7 @@ section! { "upstream",
         pub url: String = String::new(),
         /// Age at which the store's lifecycle rule deletes objects; blobs in use are sent again after half of it. 0s (no rule)
         /// or at least 1h. Fixed at start.
-        pub ttl: Span = Span::secs(0),
+        pub ttl: TimeSpan = TimeSpan::secs(0),
         /// `read`, `write-back` (send from a queue after acknowledging the upload) or `write-through` (send first). Fixed at
         /// start.
         pub mode: TierMode = TierMode::WriteBack,
@@ -209,7 +209,7 @@ section! { "upstream",
         /// Maximum number of blobs queued for sending; further blobs are not sent. 1 to 1000000. Fixed at start.
         pub queue_max: usize = 10_000,
         /// How long a request may make no progress. A timeout counts as a miss. 100ms to 5m. Fixed at start.
-        pub timeout: Span = Span::secs(10),
+        pub timeout: TimeSpan = TimeSpan::secs(10),
         /// Options of the `object_store` crate, such as `aws_endpoint`, `aws_region`, `google_service_account` and
         /// `azure_storage_account_name`. The `AWS_*`, `GOOGLE_*` and `AZURE_*` environment variables work too. Fixed at start.
         pub options: BTreeMap<String, String> = BTreeMap::new(),
@@ -345,9 +345,9 @@ impl ServerConfig {
         errors.within("server.uploads-max", self.uploads_max, 1, 100_000);
         errors.within("server.threads", self.threads, 0, 256);
         errors.within("server.blocking-threads", self.blocking_threads, 1, 512);
-        errors.within("server.idle", self.idle, Span::secs(1), Span::secs(600));
+        errors.within("server.idle", self.idle, TimeSpan::secs(1), TimeSpan::secs(600));
         errors.within("server.upload-rate-min", self.upload_rate_min, ByteSize(0), ByteSize::mib(1));
-        errors.within("server.drain", self.drain, Span::secs(0), Span::secs(60));
+        errors.within("server.drain", self.drain, TimeSpan::secs(0), TimeSpan::secs(60));
     }
 }
 
@@ -387,14 +387,19 @@ impl StoreConfig {
 fn check_tier(name: &str, limits: &Limits, errors: &mut ConfigErrors) {
     errors.within(&format!("{name}.parallel"), limits.parallel, 1, 256);
     errors.within(&format!("{name}.queue-max"), limits.queue_max, 1, 1_000_000);
-    let timeout = Span(limits.timeout);
-    errors.within(&format!("{name}.timeout"), timeout, Span::millis(100), Span::secs(300));
+    let timeout = TimeSpan(limits.timeout);
+    errors.within(
+        &format!("{name}.timeout"),
+        timeout,
+        TimeSpan::millis(100),
+        TimeSpan::secs(300),
+    );
 }
 
 impl FerriteConfig {
     fn validate(&self, errors: &mut ConfigErrors) {
         check_tier("ferrite", &self.limits(), errors);
-        self.access().check(errors, "ttl", self.ttl, Span::secs(3600));
+        self.access().check(errors, "ttl", self.ttl, TimeSpan::secs(3600));
     }
 
     /// Returns the tier's limits.
@@ -412,7 +417,7 @@ impl FerriteConfig {
 impl UpstreamConfig {
     fn validate(&self, errors: &mut ConfigErrors) {
         check_tier("upstream", &self.limits(), errors);
-        errors.require(self.ttl.0.is_zero() || self.ttl >= Span::secs(3600), || {
+        errors.require(self.ttl.0.is_zero() || self.ttl >= TimeSpan::secs(3600), || {
             format!("upstream.ttl = {}: expected 0s, or at least 1h", self.ttl)
         });
         if !self.url.is_empty()

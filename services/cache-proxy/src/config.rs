@@ -7,7 +7,7 @@ mod dpdk;
 use std::path::PathBuf;
 
 use base::log::LogFormat;
-use base::{ByteSize, Span, section};
+use base::{ByteSize, TimeSpan, section};
 use serde::{Deserialize, Serialize};
 
 pub use self::dpdk::{DpdkConfig, Subnet};
@@ -80,11 +80,11 @@ section! { "server",
         /// names and server addresses. Fixed at start.
         pub admin_open: bool = false,
         /// Requests that take at least this long are recorded in `SLOWLOG`. 0s disables the log. Changes on reload.
-        pub slow: Span = Span::millis(10),
+        pub slow: TimeSpan = TimeSpan::millis(10),
         /// Requests and replies of at least this size are counted as big and listed by `HOTKEYS BIG`. Changes on reload.
         pub big: ByteSize = ByteSize::mib(1),
         /// How long a shutdown waits for requests in flight. At most 1m. Fixed at start.
-        pub drain: Span = Span::secs(5),
+        pub drain: TimeSpan = TimeSpan::secs(5),
     }
 }
 
@@ -168,14 +168,14 @@ section! { "pools",
         /// `keys` and `rate`. Without users, every client has full access. Changes on reload.
         pub users: Vec<UserConfig> = Vec::new(),
         /// The timeout for connecting to a server, including the handshake, and for a probe. 1ms to 1m. Changes on reload.
-        pub timeout_connect: Span = Span::secs(1),
+        pub timeout_connect: TimeSpan = TimeSpan::secs(1),
         /// The timeout for a server's reply, 1ms to 24h. A timeout closes the connection and fails its other requests. Blocking
         /// commands are exempt. 0s waits indefinitely, even for a server that is known to be down, and is not valid for a Ferrite
         /// pool. Changes on reload.
-        pub timeout_request: Span = Span::secs(2),
+        pub timeout_request: TimeSpan = TimeSpan::secs(2),
         /// Disconnects a client that has been idle for this long, unless it is subscribed or waiting for a reply. 0s disables the
         /// timeout. Changes on reload.
-        pub timeout_client: Span = Span::secs(0),
+        pub timeout_client: TimeSpan = TimeSpan::secs(0),
         /// Requests in flight on each shared server connection, 1 to 1000000. Further requests get an error. Changes on reload.
         pub in_flight_max: usize = 1_000_000,
         /// Requests in flight for each client, 1 to 100000. The rest of a longer pipeline waits. Changes on reload.
@@ -197,7 +197,7 @@ section! { "pools",
         pub reads: ReadPolicy = ReadPolicy::Primary,
         /// Sends a read to a second server of the same shard if the first has not replied in this time. Requires `reads` other
         /// than `primary`. 1ms to `timeout-request`; 0s disables hedging. Changes on reload.
-        pub hedge_after: Span = Span::secs(0),
+        pub hedge_after: TimeSpan = TimeSpan::secs(0),
         /// Removes an unhealthy server from the hash ring until it is healthy again. Its keys go to the other servers meanwhile.
         /// Changes on reload.
         pub eject: bool = false,
@@ -205,12 +205,12 @@ section! { "pools",
         /// server that probes cannot reach fail at once. Changes on reload.
         pub eject_failures: u32 = 3,
         /// The interval between health probes of each server, 10ms to 10m. Changes on reload.
-        pub probe_interval: Span = Span::secs(1),
+        pub probe_interval: TimeSpan = TimeSpan::secs(1),
         /// Consecutive successful probes after which an unhealthy server is healthy again, 1 to 1000. Changes on reload.
         pub probe_successes: u32 = 2,
         /// How often the proxy reads the servers' `INFO`, and a cluster's slots or the sentinels' master, 100ms to 1h.
         /// Redirections and failures also refresh the topology. Changes on reload.
-        pub refresh_interval: Span = Span::secs(5),
+        pub refresh_interval: TimeSpan = TimeSpan::secs(5),
         /// Reads a server's `COMMAND` table, so that the commands of modules are supported. Changes on reload.
         pub learn_commands: bool = false,
         /// Allows commands that run on all servers: `FLUSHALL`, `KEYS`, `SCAN`, `DBSIZE`, `CONFIG`, `SCRIPT` and `flush_all`.
@@ -232,7 +232,7 @@ section! { "pools",
         pub ferrite_foreign_prefixes: Vec<String> = Vec::new(),
         /// How long a Lua script on a Ferrite pool may run, including its commands, 1ms to 1m. A script that runs longer is
         /// stopped, and none of its writes are applied. Changes on reload.
-        pub script_time_max: Span = Span::secs(5),
+        pub script_time_max: TimeSpan = TimeSpan::secs(5),
         /// The memory that a Lua script on a Ferrite pool may use, 1MiB to 4GiB. A script that needs more is stopped, and none of
         /// its writes are applied. Changes on reload.
         pub script_memory_max: ByteSize = ByteSize::mib(64),

@@ -5,7 +5,7 @@ mod yaml;
 
 use std::collections::BTreeSet;
 
-use base::Span;
+use base::TimeSpan;
 use chassis::Configuration as _;
 
 use crate::config::{Config, PORT_UNNAMED, PoolConfig, Protocol, ServerName, UserConfig};
@@ -15,7 +15,7 @@ use crate::users::Secret;
 use yaml::{Setting, Value};
 
 /// The largest `timeout-connect`. In twemproxy, `timeout` also covers connecting.
-const CONNECT_MAX: Span = Span::secs(60);
+const CONNECT_MAX: TimeSpan = TimeSpan::secs(60);
 /// The largest `clients-max`. twemproxy accepts `client_connections` but never enforces it.
 const CLIENTS_MAX: usize = 1_000_000;
 /// twemproxy's default `server_failure_limit`.
@@ -54,7 +54,7 @@ fn pool(name: String, settings: &[Setting], notes: &mut Vec<String>) -> Result<P
     let mut pool = PoolConfig {
         name,
         protocol: Protocol::Memcached,
-        timeout_request: Span::secs(0),
+        timeout_request: TimeSpan::secs(0),
         timeout_connect: CONNECT_MAX,
         clients_max: CLIENTS_MAX,
         eject_failures: FAILURE_LIMIT,
@@ -121,7 +121,7 @@ fn set(pool: &mut PoolConfig, key: &str, value: &str) -> Result<Option<&'static 
         "distribution" => pool.distribution = word(value)?,
         "hash_tag" => pool.hash_tag = value.into(),
         "timeout" => {
-            pool.timeout_request = Span::millis(number()?.into());
+            pool.timeout_request = TimeSpan::millis(number()?.into());
             if !pool.timeout_request.0.is_zero() {
                 pool.timeout_connect = pool.timeout_request.min(CONNECT_MAX);
             }

@@ -4,7 +4,7 @@
 use std::path::Path;
 use std::time::Duration;
 
-use base::Span;
+use base::TimeSpan;
 use client::{ClientOptions, Keyspace, RawClient, TlsOptions};
 use serde::{Deserialize, Serialize};
 use tls::Connector;
@@ -75,7 +75,7 @@ pub struct Access<'a> {
 
 impl Access<'_> {
     /// Validates these options and `ttl`, which must be zero or at least `ttl_min`. Error messages call it `ttl_name`.
-    pub fn check(&self, errors: &mut ConfigErrors, ttl_name: &str, ttl: Span, ttl_min: Span) {
+    pub fn check(&self, errors: &mut ConfigErrors, ttl_name: &str, ttl: TimeSpan, ttl_min: TimeSpan) {
         errors.require(ttl.0.is_zero() || self.api != Api::V1, || {
             format!("ferrite.{ttl_name} = {ttl} requires ferrite.api = \"v1ttl\" or \"v2\", matching the cluster")
         });

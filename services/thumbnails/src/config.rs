@@ -9,7 +9,7 @@ use std::path::PathBuf;
 
 use base::log::LogFormat;
 use base::options::SectionDoc;
-use base::{ByteSize, Span, section};
+use base::{ByteSize, TimeSpan, section};
 use chassis::config::LogConfig;
 use chassis::{ConfigErrors, Configuration, ferrite_section};
 use serde::{Deserialize, Serialize};
@@ -32,9 +32,9 @@ section! { "server",
         /// Maximum open connections; further ones wait in the listen backlog. Range: 10 to 1000000. Fixed at start.
         pub connections_max: usize = 2_000,
         /// Timeout for receiving the request headers. Range: 1s to 10m. Fixed at start.
-        pub idle: Span = Span::secs(10),
+        pub idle: TimeSpan = TimeSpan::secs(10),
         /// Timeout for a request, after which the status is 504. Range: 100ms to 10m. Fixed at start.
-        pub request_timeout: Span = Span::secs(15),
+        pub request_timeout: TimeSpan = TimeSpan::secs(15),
         /// Threads that process images. 0: one per core. Maximum: 256. Fixed at start.
         pub workers: usize = 0,
         /// Maximum jobs waiting for a worker, and for a download from each kind of source; further requests get 503. Range: 1 to
@@ -44,7 +44,7 @@ section! { "server",
         /// at start.
         pub memory_max: ByteSize = ByteSize::mib(512),
         /// How long shutdown waits for running requests. Maximum: 1m. Fixed at start.
-        pub drain: Span = Span::secs(5),
+        pub drain: TimeSpan = TimeSpan::secs(5),
         /// Value of `Access-Control-Allow-Origin`: `*` or an origin. Empty: the header is omitted. Fixed at start.
         pub allow_origin: String = String::new(),
         /// `Host` names that the status and metrics listeners accept in addition to `localhost` and IP addresses; `*` accepts
@@ -131,7 +131,7 @@ section! { "http",
         /// Maximum redirects. The host and address of each target are checked. Maximum: 20. Fixed at start.
         pub redirects_max: usize = 5,
         /// Connection timeout. Range: 10ms to 1m. Fixed at start.
-        pub connect_timeout: Span = Span::secs(3),
+        pub connect_timeout: TimeSpan = TimeSpan::secs(3),
         /// Idle connections kept per host. Maximum: 1000. Fixed at start.
         pub idle_max: usize = 8,
         /// The `User-Agent` header of requests to origins. Fixed at start.
@@ -152,7 +152,7 @@ section! { "objects",
         /// start.
         pub options: BTreeMap<String, String> = BTreeMap::new(),
         /// Connection timeout. Range: 10ms to 1m. Fixed at start.
-        pub connect_timeout: Span = Span::secs(3),
+        pub connect_timeout: TimeSpan = TimeSpan::secs(3),
     }
 }
 
@@ -165,11 +165,11 @@ ferrite_section! {
         /// Key prefix of cached results, such as `thumbnails/`. Empty: disabled. Fixed at start.
         pub results: String = String::new(),
         /// TTL of cached results; requires API `v1ttl` or `v2`. 0s: they stay until they are purged. Fixed at start.
-        pub results_ttl: Span = Span::secs(0),
+        pub results_ttl: TimeSpan = TimeSpan::secs(0),
         /// Largest result that is stored in the cluster. Range: 1KiB to 4MiB. Fixed at start.
         pub result_max: ByteSize = ByteSize::mib(1),
         /// Timeout for each call. A cache read that times out is a miss. Range: 10ms to 1m. Fixed at start.
-        pub timeout: Span = Span::secs(2),
+        pub timeout: TimeSpan = TimeSpan::secs(2),
     }
 }
 
@@ -204,7 +204,7 @@ section! { "limits",
         /// Maximum estimated memory for decoding or enlarging one image. Minimum: 1MiB. Fixed at start.
         pub decoded_max: ByteSize = ByteSize::mib(400),
         /// Timeout for downloading a source. Range: 100ms to 5m. Fixed at start.
-        pub download_timeout: Span = Span::secs(5),
+        pub download_timeout: TimeSpan = TimeSpan::secs(5),
         /// Maximum concurrent downloads from each kind of source; further ones wait. Range: 1 to 10000. Fixed at start.
         pub downloads_max: usize = 64,
     }
@@ -255,7 +255,7 @@ section! { "output",
         /// Factor for the opacity in the `watermark` option. Range: 0 to 1. Fixed at start.
         pub watermark_opacity: f64 = 1.0,
         /// `max-age` of responses, unless the origin's is passed through. Fixed at start.
-        pub ttl: Span = Span::secs(365 * 24 * 3600),
+        pub ttl: TimeSpan = TimeSpan::secs(365 * 24 * 3600),
         /// Pass through the origin's `Cache-Control` and `Expires` headers. Fixed at start.
         pub cache_control_passthrough: bool = true,
     }
@@ -286,7 +286,7 @@ section! { "cache",
         pub disk_max: ByteSize = ByteSize::gib(1),
         /// How long a result is served before its source is revalidated. A shorter `max-age` from the origin overrides it.
         /// Fixed at start.
-        pub fresh: Span = Span::secs(3600),
+        pub fresh: TimeSpan = TimeSpan::secs(3600),
     }
 }
 
@@ -300,7 +300,7 @@ section! { "fallback",
         /// Response status. 0: the status of the error. Fixed at start.
         pub status: u16 = 200,
         /// `max-age` of the response. Maximum: 1d. Fixed at start.
-        pub ttl: Span = Span::secs(60),
+        pub ttl: TimeSpan = TimeSpan::secs(60),
     }
 }
 

@@ -7,7 +7,7 @@ use anyhow::{Result, ensure};
 use backup::catalog::Windows;
 use backup::log::{Interval, LogSummary, Target};
 use backup::{Coverage, Location};
-use base::{Span, Ts};
+use base::{TimeSpan, Ts};
 use recovery::follower::Stop;
 use recovery::{Feeds, FollowOptions, Follower, Kind};
 
@@ -42,11 +42,11 @@ pub struct FollowArgs {
     #[arg(long)]
     txn: bool,
     /// How often to write the changes. If the cluster is lost, about this much is lost with it.
-    #[arg(long, value_name = "SPAN", default_value = "10s", value_parser = str::parse::<Span>)]
-    interval: Span,
+    #[arg(long, value_name = "SPAN", default_value = "10s", value_parser = str::parse::<TimeSpan>)]
+    interval: TimeSpan,
     /// Hold back GC for this long after the command has stopped, so that it can resume.
-    #[arg(long, value_name = "SPAN", default_value = "24h", value_parser = str::parse::<Span>)]
-    keep_history: Span,
+    #[arg(long, value_name = "SPAN", default_value = "24h", value_parser = str::parse::<TimeSpan>)]
+    keep_history: TimeSpan,
     /// Bytes per second and store for full backups; 0 is unlimited [default: each store's backup.rate-limit].
     #[arg(long, value_name = "SIZE", value_parser = parse_rate)]
     rate_limit: Option<u64>,

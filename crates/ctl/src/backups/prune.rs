@@ -7,7 +7,7 @@ use anyhow::{Result, ensure};
 use backup::ReadOptions;
 use backup::catalog::Catalog;
 use backup::prune::{self, Decision, LogDecision, Verdict};
-use base::{Span, WallTime};
+use base::{TimeSpan, WallTime};
 use serde_json::Value;
 
 use crate::backup_key::KeyArgs;
@@ -24,8 +24,8 @@ pub struct PruneArgs {
     #[command(flatten)]
     key: KeyArgs,
     /// Keep the backups that are younger than this, such as 14d.
-    #[arg(long, value_name = "SPAN", value_parser = str::parse::<Span>)]
-    keep: Span,
+    #[arg(long, value_name = "SPAN", value_parser = str::parse::<TimeSpan>)]
+    keep: TimeSpan,
     /// Only print what would be deleted.
     #[arg(long)]
     dry_run: bool,

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use base::Span;
+use base::TimeSpan;
 
 /// Prints a warning if `keep` spares no earlier backup, because the backups are `every` apart.
 pub fn maybe_warn(keep: Duration, every: Duration) {
@@ -20,7 +20,7 @@ fn warning(keep: Duration, every: Duration) -> Option<String> {
         _ => String::new(),
     };
     (!keep.is_zero() && keep < every).then(|| {
-        let (keep, every) = (Span(keep), Span(every));
+        let (keep, every) = (TimeSpan(keep), TimeSpan(every));
         format!("--keep {keep} is shorter than the {every} between two backups, so each one replaces the earlier ones{unit}")
     })
 }
@@ -31,7 +31,7 @@ mod tests {
 
     #[test]
     fn only_a_retention_below_the_interval_gets_a_warning() {
-        let daily = |keep: &str| warning(keep.parse::<Span>().unwrap().0, Duration::from_secs(86_400));
+        let daily = |keep: &str| warning(keep.parse::<TimeSpan>().unwrap().0, Duration::from_secs(86_400));
         assert!(daily("6m").unwrap().ends_with("--keep 180d"));
         assert!(daily("12h").unwrap().ends_with("earlier ones"));
         assert_eq!(["0", "1d", "180d"].map(daily), [None, None, None]);

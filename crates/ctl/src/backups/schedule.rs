@@ -6,7 +6,7 @@ use std::io::Write;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use base::Span;
+use base::TimeSpan;
 use pd::backups::{check_name, problems};
 use pd::role::Role;
 use pd_server::backups::Summary;
@@ -281,7 +281,7 @@ impl Options {
 }
 
 fn parse_span_ms(text: &str) -> Result<u64> {
-    let span: Span = text.parse().map_err(anyhow::Error::msg)?;
+    let span: TimeSpan = text.parse().map_err(anyhow::Error::msg)?;
     // PD checks the range, but would take zero for `forever`.
     Ok(span.0.as_millis().max(1).try_into()?)
 }

@@ -9,7 +9,7 @@ use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
-use base::{MonoTime, Span, Ts, WallTime};
+use base::{MonoTime, TimeSpan, Ts, WallTime};
 use client::{Api, ClientOptions, GcPolicy, KeyRange, Keyspace, RawClient, TxnClient};
 use pd::gc::Scope;
 use pd_server::gc_driver::ranges;
@@ -34,8 +34,8 @@ const POLL_PAUSE: Duration = Duration::from_millis(200);
 #[derive(Debug, clap::Args)]
 pub struct AdvanceArgs {
     /// Keep this much recent history. An older transaction fails if it has locked no key yet.
-    #[arg(long, value_name = "SPAN", default_value = "1m", value_parser = str::parse::<Span>)]
-    keep: Span,
+    #[arg(long, value_name = "SPAN", default_value = "1m", value_parser = str::parse::<TimeSpan>)]
+    keep: TimeSpan,
     /// Confirm that the history may be removed.
     #[arg(long)]
     yes: bool,

@@ -20,8 +20,8 @@ pub struct SwitchOverArgs {
     #[arg(value_name = "JOB")]
     ids: Vec<String>,
     /// How long to wait for the standby to catch up, before and after the source is fenced.
-    #[arg(long, value_name = "SPAN", default_value = "60s", value_parser = str::parse::<base::Span>)]
-    wait: base::Span,
+    #[arg(long, value_name = "SPAN", default_value = "60s", value_parser = str::parse::<base::TimeSpan>)]
+    wait: base::TimeSpan,
     /// Confirm that the source rejects all writes to these keys from now on.
     #[arg(long)]
     yes: bool,

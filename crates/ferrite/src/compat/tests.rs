@@ -1,6 +1,6 @@
 //! Tests the translation of TiKV and PD command lines and files.
 
-use base::{ByteSize, Span};
+use base::{ByteSize, TimeSpan};
 use clap::Parser;
 
 use super::*;
@@ -60,7 +60,10 @@ fn tikv_settings_are_applied_or_listed_in_one_warning() {
     assert_eq!(config.pd.join, ["http://a:1", "b:2"]);
     assert_eq!(server.labels, ["zone=z1"]);
     assert_eq!(server.api_version, ApiVersion::V1Ttl);
-    assert_eq!([raft.tick, raft.lease, server.expired_sweep], [1, 8, 5400].map(Span::secs));
+    assert_eq!(
+        [raft.tick, raft.lease, server.expired_sweep],
+        [1, 8, 5400].map(TimeSpan::secs)
+    );
     assert_eq!(
         [server.capacity, engine.cache_size, raft.region_max_size, engine.memtable_size],
         [1 << 20, 2048, 384, 8].map(ByteSize::mib)

@@ -1,6 +1,6 @@
 //! The flags and settings of `tikv-server`.
 
-use base::{ByteSize, Span};
+use base::{ByteSize, TimeSpan};
 use clap::Args;
 
 use super::{CommonArgs, Translation, check_not_upstream_data};
@@ -154,15 +154,15 @@ fn translate_timing(settings: &mut Translation) {
     let counts_ticks = settings.has_set("raft.election-ticks") || settings.has_set("raft.heartbeat-ticks");
     if counts_ticks && !settings.has_set("raft.tick") {
         // The counts refer to TiKV's default tick.
-        settings.config().raft.tick = Span::secs(1);
+        settings.config().raft.tick = TimeSpan::secs(1);
     }
     let hibernates = settings.take("raftstore.hibernate-regions").unwrap_or(true);
     let raft = &mut settings.config().raft;
     // TiKV allows a lease that is one tick longer. A shorter lease is always safe.
-    raft.lease = raft.lease.min(Span(raft.lease_max()));
+    raft.lease = raft.lease.min(TimeSpan(raft.lease_max()));
     raft.hibernate_after = if hibernates {
-        raft.hibernate_after.max(Span(raft.lease_max().saturating_mul(4)))
+        raft.hibernate_after.max(TimeSpan(raft.lease_max().saturating_mul(4)))
     } else {
-        Span::secs(0)
+        TimeSpan::secs(0)
     };
 }

@@ -18,7 +18,7 @@ use std::path::PathBuf;
 
 use base::log::LogFormat;
 use base::options::SectionDoc;
-use base::{ByteSize, Span, Timings, section};
+use base::{ByteSize, TimeSpan, Timings, section};
 use engine::EngineConfig;
 use net::access::Policy;
 use net::security::Security;
@@ -94,7 +94,7 @@ section! { "server",
         /// The longest time between two sweeps of a region for expired raw values. A region is also swept once a quarter of it
         /// has expired. At least 1s, or 0 for never. Expired transactional keys are always swept: every 15 s, or this often if
         /// that is shorter.
-        pub expired_sweep: Span = Span::secs(3_600),
+        pub expired_sweep: TimeSpan = TimeSpan::secs(3_600),
         /// Keys read or written per second above which a region is hot. A region that is hot for 10 s is split where that halves
         /// its load. 0 disables this criterion.
         pub split_qps: u64 = 50_000,
@@ -124,7 +124,7 @@ section! { "server",
         /// Connections served at once per listener; more wait. From 10 to 1000000.
         pub connections_max: usize = 10_000,
         /// How long a graceful shutdown waits for requests in flight. At most 1m.
-        pub drain: Span = Span::secs(5),
+        pub drain: TimeSpan = TimeSpan::secs(5),
     }
 }
 
@@ -161,11 +161,11 @@ section! { "pd",
         pub split_txn_keys: Vec<String> = Vec::new(),
         /// How long overwritten and deleted versions stay readable. At least 1s, or 0 to leave GC to clients. Automatic GC pauses
         /// for a keyspace while a client, such as TiDB, advances its safe point.
-        pub gc_life_time: Span = Span::secs(86_400),
+        pub gc_life_time: TimeSpan = TimeSpan::secs(86_400),
         /// How long a region of at most 20 MiB and 200,000 keys must be unchanged before it is merged. 0 disables merging. Use 0
         /// if `raft.region-max-size` is below 64 MiB or `raft.region-max-keys` is below 640,000, or merged regions would split
         /// again.
-        pub merge_after: Span = Span::secs(3_600),
+        pub merge_after: TimeSpan = TimeSpan::secs(3_600),
     }
 }
 
@@ -184,7 +184,7 @@ section! { "log",
         /// `error`, `warn`, `info`, `debug` or `trace`, or a filter such as `info,raftstore=debug`.
         pub level: String = "info".into(),
         /// Requests that take at least this long are logged with the time of each stage. `"0s"` turns that off.
-        pub slow_threshold: Span = Span(std::time::Duration::from_millis(500)),
+        pub slow_threshold: TimeSpan = TimeSpan(std::time::Duration::from_millis(500)),
         /// Omit keys from the slow-request log.
         pub redact_keys: bool = true,
         /// `text`, or `json` for one object per line.
@@ -428,7 +428,7 @@ impl Config {
         }
         errors.within("server.grpc-threads", server.grpc_threads, 0, 256);
         errors.within("server.connections-max", server.connections_max, 10, 1_000_000);
-        errors.within("server.drain", server.drain, Span::millis(0), Span::secs(60));
+        errors.within("server.drain", server.drain, TimeSpan::millis(0), TimeSpan::secs(60));
         for (name, keys) in [("pd.split-keys", &pd.split_keys), ("pd.split-txn-keys", &pd.split_txn_keys)] {
             if keys.iter().any(String::is_empty) {
                 errors.add(name, format_args!("{keys:?}"), "non-empty keys");
@@ -437,10 +437,10 @@ impl Config {
         if pd.replicas % 2 == 0 || pd.replicas > 7 {
             errors.add("pd.replicas", pd.replicas, "1, 3, 5 or 7");
         }
-        if server.expired_sweep > Span::millis(0) && server.expired_sweep < Span::secs(1) {
+        if server.expired_sweep > TimeSpan::millis(0) && server.expired_sweep < TimeSpan::secs(1) {
             errors.add("server.expired-sweep", server.expired_sweep, "0, or at least 1s");
         }
-        if pd.gc_life_time > Span::millis(0) && pd.gc_life_time < Span::secs(1) {
+        if pd.gc_life_time > TimeSpan::millis(0) && pd.gc_life_time < TimeSpan::secs(1) {
             errors.add("pd.gc-life-time", pd.gc_life_time, "0, or at least 1s");
         }
         if log.file_size.0 > 0 && log.file_size < ByteSize::kib(4) {

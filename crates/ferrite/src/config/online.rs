@@ -134,7 +134,7 @@ fn flatten(object: Map<String, Value>) -> Vec<(String, Value)> {
 
 #[cfg(test)]
 mod tests {
-    use base::{ByteSize, Span};
+    use base::{ByteSize, TimeSpan};
     use serde_json::json;
 
     use super::*;
@@ -156,7 +156,7 @@ mod tests {
         }));
         let config = config.unwrap();
         assert_eq!(Config::default().changed_options(&config).len(), ONLINE.len());
-        assert_eq!((&*config.log.level, config.log.slow_threshold), ("warn", Span::secs(2)));
+        assert_eq!((&*config.log.level, config.log.slow_threshold), ("warn", TimeSpan::secs(2)));
         assert_eq!(
             (config.server.split_qps, config.server.split_byte_rate),
             (3000, ByteSize(1024))

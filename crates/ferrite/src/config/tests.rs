@@ -20,7 +20,7 @@ fn the_default_is_valid_and_round_trips() {
 fn all_invalid_values_are_reported_together() {
     let reported = errors(|c| {
         c.raft.election_ticks = 2;
-        c.raft.lease = Span::secs(3);
+        c.raft.lease = TimeSpan::secs(3);
         c.raft.raft_threads = 65;
         c.pd.replicas = 2;
         c.pd.split_keys = vec!["".into(), "m".into()];
@@ -95,7 +95,7 @@ fn warns_if_merged_regions_would_split_again() {
     let warnings = |size, merge_after| {
         let mut config = Config::default();
         config.raft.region_max_size = ByteSize::mib(size);
-        config.pd.merge_after = Span::secs(merge_after);
+        config.pd.merge_after = TimeSpan::secs(merge_after);
         config.warnings().len()
     };
     assert_eq!(

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use base::{ByteSize, Span};
+use base::{ByteSize, TimeSpan};
 use rustix::process::{Pid, getppid};
 
 use crate::config::Config;
@@ -33,7 +33,7 @@ impl Parent {
 pub fn configure(config: &mut Config) {
     config.log.level = "error".into();
     // A test may leave its clients connected.
-    config.server.drain = Span::millis(0);
+    config.server.drain = TimeSpan::millis(0);
     // The temporary directory is often small.
     config.server.disk_reserve = ByteSize(0);
 }

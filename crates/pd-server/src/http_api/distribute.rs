@@ -9,7 +9,7 @@ use axum::extract::State;
 use axum::http::Uri;
 use axum::response::Response;
 use axum::routing::{get, put};
-use base::Span;
+use base::TimeSpan;
 use bytes::Bytes;
 use pd::Handle;
 use serde::Deserialize;
@@ -52,7 +52,7 @@ pub(super) async fn add(handle: &Handle, body: &[u8]) -> Page {
     }
     let timeout = match body.timeout.parse() {
         _ if body.timeout.is_empty() => DEFAULT_TIMEOUT,
-        Ok(Span(timeout)) if !timeout.is_zero() => timeout,
+        Ok(TimeSpan(timeout)) if !timeout.is_zero() => timeout,
         _ => {
             return Err(bad_request(&format!(
                 "timeout {:?}: expected a duration such as 30m",

@@ -7,7 +7,7 @@ use axum::extract::{Path, State};
 use axum::http::{Extensions, StatusCode};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
-use base::{Span, WallTime};
+use base::{TimeSpan, WallTime};
 use bytes::Bytes;
 use net::tenants::Caller;
 use pd::Handle;
@@ -164,7 +164,7 @@ fn ttl_seconds(text: &str) -> Option<u64> {
     if text.is_empty() {
         return Some(0);
     }
-    let Span(ttl) = text.parse().ok()?;
+    let TimeSpan(ttl) = text.parse().ok()?;
     Some((ttl.as_secs_f64().ceil() as u64).max(1))
 }
 

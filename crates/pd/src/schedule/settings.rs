@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use base::{Span, Timings};
+use base::{TimeSpan, Timings};
 use proto::ferrite_pd::{SettingValue, SettingsPatch};
 
 use crate::Error;
@@ -123,7 +123,7 @@ impl Setting {
             Unit::Millis(min) => (
                 min.as_millis() as u64,
                 u64::MAX,
-                format!("a duration of at least {}", Span(min)),
+                format!("a duration of at least {}", TimeSpan(min)),
             ),
             Unit::Flag => (0, 1, "true or false".to_owned()),
             Unit::Ratio => (1, RATIO_ONE - 1, "a number from 0.001 to 0.999".to_owned()),
@@ -137,7 +137,7 @@ pub fn parse(name: &str, text: &str) -> Result<SettingValue, Error> {
     let setting = known(name)?;
     let value = match setting.unit {
         Unit::Count(..) => text.parse().ok(),
-        Unit::Millis(_) => text.parse().ok().map(|span: Span| span.0.as_millis() as u64),
+        Unit::Millis(_) => text.parse().ok().map(|span: TimeSpan| span.0.as_millis() as u64),
         Unit::Flag => text.parse::<bool>().ok().map(u64::from),
         Unit::Ratio => text.parse().ok().map(|ratio: f64| (ratio * RATIO_ONE as f64).round() as u64),
     };

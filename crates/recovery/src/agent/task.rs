@@ -5,7 +5,7 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use backup::Location;
-use base::{MonoTime, Span, Ts, WallTime, runtime};
+use base::{MonoTime, TimeSpan, Ts, WallTime, runtime};
 use proto::ferrite_agent::{Assignment, Outcome, Place, Report, Run, Spec, TaskKind};
 use proto::jobs::CONTINUOUS_BACKUP;
 
@@ -275,5 +275,5 @@ async fn stall(progressed: &Cell<MonoTime>) -> Error {
     while runtime::now() < progressed.get() + STALL_TIMEOUT {
         runtime::sleep((progressed.get() + STALL_TIMEOUT).since(runtime::now())).await;
     }
-    Error::Stalled(Span(STALL_TIMEOUT))
+    Error::Stalled(TimeSpan(STALL_TIMEOUT))
 }

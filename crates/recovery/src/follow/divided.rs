@@ -70,7 +70,7 @@ fn report_name(round: &LogRound, helper_id: u64) -> String {
 async fn unless_stalled<T>(directory: &Directory, call: impl Future<Output = Result<T>>) -> Result<T> {
     runtime::timeout(STALL_TIMEOUT, call).await.map_err(|_| Error::Storage {
         path: directory.location.to_string(),
-        reason: format!("it has not responded for {}", base::Span(STALL_TIMEOUT)),
+        reason: format!("it has not responded for {}", base::TimeSpan(STALL_TIMEOUT)),
         is_denied: false,
     })?
 }

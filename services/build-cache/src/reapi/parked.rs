@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use base::{MonoTime, Span};
+use base::{MonoTime, TimeSpan};
 use parking_lot::Mutex;
 
 use crate::cache::Incoming;
@@ -18,7 +18,7 @@ pub type Name = (String, String);
 #[derive(Clone)]
 pub struct Parked {
     all: Arc<Mutex<BTreeMap<Name, Entry>>>,
-    ttl: Span,
+    ttl: TimeSpan,
 }
 
 struct Entry {
@@ -28,7 +28,7 @@ struct Entry {
 
 impl Parked {
     /// Uploads are dropped after `ttl`.
-    pub fn new(ttl: Span) -> Parked {
+    pub fn new(ttl: TimeSpan) -> Parked {
         Parked {
             all: Arc::default(),
             ttl,

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 
 use base::log::LogFormat;
 use base::options::SectionDoc;
-use base::{ByteSize, Span};
+use base::{ByteSize, TimeSpan};
 use chassis::{ConfigErrors, Configuration};
 
 use super::{
@@ -96,7 +96,7 @@ impl ServerConfig {
                 self.admin_addr
             )
         });
-        errors.within("server.drain", self.drain, Span::secs(0), Span::secs(60));
+        errors.within("server.drain", self.drain, TimeSpan::secs(0), TimeSpan::secs(60));
     }
 }
 
@@ -146,7 +146,7 @@ impl PoolConfig {
         errors.within(&name("probe-successes"), self.probe_successes as usize, 1, 1000);
         errors.within(&name("request-max"), self.request_max, ByteSize::kib(1), ByteSize::gib(1));
         errors.within(&name("reply-max"), self.reply_max, ByteSize::kib(1), ByteSize::gib(2));
-        let (ms, minutes) = (Span::millis, |count: u64| Span::secs(60 * count));
+        let (ms, minutes) = (TimeSpan::millis, |count: u64| TimeSpan::secs(60 * count));
         errors.within(&name("timeout-connect"), self.timeout_connect, ms(1), minutes(1));
         if !self.timeout_request.0.is_zero() || self.backend == Backend::Ferrite {
             errors.within(&name("timeout-request"), self.timeout_request, ms(1), minutes(24 * 60));
@@ -227,7 +227,7 @@ impl PoolConfig {
         });
         let (hedge, most) = (self.hedge_after, self.timeout_request);
         errors.require(
-            hedge.0.is_zero() || (hedge >= Span::millis(1) && (hedge <= most || most.0.is_zero())),
+            hedge.0.is_zero() || (hedge >= TimeSpan::millis(1) && (hedge <= most || most.0.is_zero())),
             || format!("pool {name:?}: hedge-after = {hedge}: expected 1ms to timeout-request ({most}), or 0s"),
         );
         errors.require(hedge.0.is_zero() || self.reads != ReadPolicy::Primary, || {
@@ -272,8 +272,8 @@ impl PoolConfig {
         errors.within(
             &name("script-time-max"),
             self.script_time_max,
-            Span::millis(1),
-            Span::secs(60),
+            TimeSpan::millis(1),
+            TimeSpan::secs(60),
         );
         errors.within(
             &name("script-memory-max"),

@@ -2,7 +2,7 @@
 
 use std::net::{Ipv4Addr, SocketAddr};
 
-use base::{Span, section};
+use base::{TimeSpan, section};
 use chassis::ConfigErrors;
 
 use super::{Backend, Config, PoolConfig};
@@ -23,7 +23,7 @@ section! { "dpdk",
         pub connections_max: usize = 16_384,
         /// How long the proxy keeps polling the device after the last packet, at most 1h. Afterwards it polls once per
         /// millisecond, which frees the core and delays the next request. Fixed at start.
-        pub busy_poll: Span = Span::millis(5),
+        pub busy_poll: TimeSpan = TimeSpan::millis(5),
         /// Further arguments for DPDK's environment abstraction layer, such as `--log-level=debug`. Fixed at start.
         pub eal_arguments: Vec<String> = Vec::new(),
     }
@@ -141,7 +141,7 @@ impl Config {
             )
         });
         errors.within("dpdk.connections-max", dpdk.connections_max, 1, 1_000_000);
-        errors.within("dpdk.busy-poll", dpdk.busy_poll, Span::secs(0), Span::secs(3600));
+        errors.within("dpdk.busy-poll", dpdk.busy_poll, TimeSpan::secs(0), TimeSpan::secs(3600));
         let Some(subnet) = dpdk.subnet() else {
             return errors.push(format!(
                 "dpdk.address = {:?}: expected a host's IPv4 address and a prefix length of 1 to 31, such as \"192.0.2.10/24\"",

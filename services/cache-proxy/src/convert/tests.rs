@@ -33,7 +33,7 @@ fn settings_are_converted() {
     assert_eq!((alpha.eject, alpha.eject_failures), (true, 1));
     assert_eq!(
         (alpha.timeout_request, alpha.timeout_connect),
-        (Span::millis(400), Span::millis(400))
+        (TimeSpan::millis(400), TimeSpan::millis(400))
     );
     assert_eq!((alpha.database, alpha.databases, beta.database), (20, 21, 0));
     assert_eq!(
@@ -50,7 +50,7 @@ fn the_defaults_are_those_of_twemproxy() {
         let pool = converted(&format!("{setting}\n{SERVERS}"));
         assert_eq!(
             (pool.clients_max, pool.eject_failures, pool.timeout_request),
-            (CLIENTS_MAX, 2, Span::secs(0))
+            (CLIENTS_MAX, 2, TimeSpan::secs(0))
         );
     }
     assert_eq!(

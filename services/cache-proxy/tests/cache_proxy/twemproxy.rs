@@ -46,7 +46,7 @@ fn every_hash_and_distribution_finds_what_twemproxy_wrote() {
     config.server.threads = 1;
     for pool in &mut config.pools {
         pool.listen = "127.0.0.1:0".into();
-        pool.timeout_connect = base::Span::secs(10);
+        pool.timeout_connect = base::TimeSpan::secs(10);
     }
     let proxy = Proxy::start(&config.to_toml());
     let keys = keys();

@@ -8,7 +8,7 @@
 
 use std::cell::{Cell, RefCell};
 
-use base::{ByteSize, MonoTime, Span};
+use base::{ByteSize, MonoTime, TimeSpan};
 
 use super::{Limits, discard};
 use crate::context::Failure;
@@ -59,7 +59,7 @@ impl Guard {
             return Err(stopped_error());
         }
         if unstalled_now() > self.deadline.get() {
-            let limit = Span(self.limits.borrow().time_max);
+            let limit = TimeSpan(self.limits.borrow().time_max);
             return Err(self.stop(discard(format_args!("the script ran for more than {limit}"))));
         }
         Ok(())

@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use std::str::FromStr;
 
 use base::log::LogFormat;
-use base::{ByteSize, Span};
+use base::{ByteSize, TimeSpan};
 
 use super::{Config, ObjectsConfig, OutputConfig, ServerConfig, UrlConfig};
 use crate::format::Format;
@@ -100,7 +100,7 @@ impl Environment {
         self.image("FALLBACK_IMAGE", &mut config.fallback.path, &mut config.fallback.url);
         self.set("FALLBACK_IMAGE_HTTP_CODE", number, &mut config.fallback.status);
         if let Some(ttl) = self.take("FALLBACK_IMAGE_TTL", seconds) {
-            config.fallback.ttl = if ttl.0.is_zero() { config.output.ttl } else { ttl }.min(Span::secs(24 * 3600));
+            config.fallback.ttl = if ttl.0.is_zero() { config.output.ttl } else { ttl }.min(TimeSpan::secs(24 * 3600));
         }
         self.set("LOG_LEVEL", |level| Ok(level.to_lowercase()), &mut config.log.level);
         let format = |name: &str| {
@@ -139,7 +139,7 @@ impl Environment {
         self.set("WORKERS", number, &mut server.workers);
         self.set(
             "GRACEFUL_STOP_TIMEOUT",
-            |value| Ok(seconds(value)?.min(Span::secs(60))),
+            |value| Ok(seconds(value)?.min(TimeSpan::secs(60))),
             &mut server.drain,
         );
         self.set("MAX_CLIENTS", |value| limit(value, 1_000_000), &mut server.connections_max);
@@ -354,9 +354,9 @@ fn limit<T: FromStr + Ord + Default>(value: &str, max: T) -> Parsed<T> {
     number(value).map(|limit: T| if limit == T::default() { max } else { limit.min(max) })
 }
 
-fn seconds(value: &str) -> Parsed<Span> {
+fn seconds(value: &str) -> Parsed<TimeSpan> {
     number::<u32>(value)
-        .map(|seconds| Span::secs(seconds.into()))
+        .map(|seconds| TimeSpan::secs(seconds.into()))
         .map_err(|_| "a whole number of seconds")
 }
 

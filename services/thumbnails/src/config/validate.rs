@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 
-use base::{ByteSize, Span};
+use base::{ByteSize, TimeSpan};
 use chassis::ConfigErrors;
 
 use super::{
@@ -28,19 +28,19 @@ impl ServerConfig {
             });
         }
         errors.within("server.connections-max", self.connections_max, 10, 1_000_000);
-        errors.within("server.idle", self.idle, Span::secs(1), Span::secs(600));
+        errors.within("server.idle", self.idle, TimeSpan::secs(1), TimeSpan::secs(600));
         errors.within(
             "server.request-timeout",
             self.request_timeout,
-            Span::millis(100),
-            Span::secs(600),
+            TimeSpan::millis(100),
+            TimeSpan::secs(600),
         );
         errors.within("server.workers", self.workers, 0, 256);
         errors.within("server.queue-max", self.queue_max, 1, 100_000);
         errors.require(self.memory_max >= ByteSize::mib(16), || {
             format!("server.memory-max = {}: expected at least 16MiB", self.memory_max)
         });
-        errors.within("server.drain", self.drain, Span::secs(0), Span::secs(60));
+        errors.within("server.drain", self.drain, TimeSpan::secs(0), TimeSpan::secs(60));
         let origin = &self.allow_origin;
         errors.require(origin.is_ascii() && !origin.contains(char::is_control), || {
             format!("server.allow-origin = {origin:?}: expected * or an origin")
@@ -74,7 +74,12 @@ impl UrlConfig {
 impl HttpConfig {
     pub(super) fn validate(&self, errors: &mut ConfigErrors) {
         errors.within("http.redirects-max", self.redirects_max, 0, 20);
-        errors.within("http.connect-timeout", self.connect_timeout, Span::millis(10), Span::secs(60));
+        errors.within(
+            "http.connect-timeout",
+            self.connect_timeout,
+            TimeSpan::millis(10),
+            TimeSpan::secs(60),
+        );
         errors.within("http.idle-max", self.idle_max, 0, 1000);
         errors.require(http::HeaderValue::from_str(&self.user_agent).is_ok(), || {
             format!("http.user-agent = {:?}: expected a valid header value", self.user_agent)
@@ -87,8 +92,8 @@ impl ObjectsConfig {
         errors.within(
             "objects.connect-timeout",
             self.connect_timeout,
-            Span::millis(10),
-            Span::secs(60),
+            TimeSpan::millis(10),
+            TimeSpan::secs(60),
         );
         if let Err(error) = Objects::new(self) {
             errors.push(format!("{error:#}"));
@@ -98,13 +103,14 @@ impl ObjectsConfig {
 
 impl FerriteConfig {
     pub(super) fn validate(&self, errors: &mut ConfigErrors) {
-        errors.within("ferrite.timeout", self.timeout, Span::millis(10), Span::secs(60));
+        errors.within("ferrite.timeout", self.timeout, TimeSpan::millis(10), TimeSpan::secs(60));
         errors.within("ferrite.result-max", self.result_max, ByteSize::kib(1), ByteSize::mib(4));
         let is_used = !self.sources.is_empty() || !self.results.is_empty();
         errors.require(is_used != self.endpoints.is_empty(), || {
             "ferrite.endpoints must be set together with ferrite.sources or ferrite.results".into()
         });
-        self.access().check(errors, "results-ttl", self.results_ttl, Span::secs(1));
+        self.access()
+            .check(errors, "results-ttl", self.results_ttl, TimeSpan::secs(1));
     }
 }
 
@@ -139,8 +145,8 @@ impl LimitsConfig {
         errors.within(
             "limits.download-timeout",
             self.download_timeout,
-            Span::millis(100),
-            Span::secs(300),
+            TimeSpan::millis(100),
+            TimeSpan::secs(300),
         );
         errors.within("limits.downloads-max", self.downloads_max, 1, 10_000);
     }
@@ -178,7 +184,7 @@ impl FallbackConfig {
         errors.require(self.status == 0 || (200..600).contains(&self.status), || {
             format!("fallback.status = {}: expected 0, or 200 to 599", self.status)
         });
-        errors.within("fallback.ttl", self.ttl, Span::secs(0), Span::secs(24 * 3600));
+        errors.within("fallback.ttl", self.ttl, TimeSpan::secs(0), TimeSpan::secs(24 * 3600));
     }
 }
 

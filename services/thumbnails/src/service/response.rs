@@ -375,7 +375,7 @@ mod tests {
     /// Returns the `Cache-Control` and `Age` headers of a result that is one minute old.
     fn cache_headers(ttl_secs: u64, end_secs: u64, control: Option<&str>) -> (String, String) {
         let mut config = Config::default();
-        config.output.ttl = base::Span::secs(ttl_secs);
+        config.output.ttl = base::TimeSpan::secs(ttl_secs);
         let now = WallTime::now();
         let mut entry = sample("x", now.0 - 60_000);
         entry.head.source.cache_control = control.map(str::to_owned);

@@ -18,8 +18,8 @@ async fn results_of_an_older_revision_are_rendered_again() {
     std::fs::write(dir.path().join("a.png"), picture.expect("encodes")).expect("writes");
     let mut config = Config::default();
     (config.local.root, config.fallback.path) = (dir.path().to_owned(), dir.path().join("a.png"));
-    config.cache.fresh = base::Span::secs(0);
-    config.server.request_timeout = base::Span::secs(600);
+    config.cache.fresh = base::TimeSpan::secs(0);
+    config.server.request_timeout = base::TimeSpan::secs(600);
     let service = Arc::new(Service::new(&config).await.expect("starts"));
     let fallback = service.fallback.clone().expect("is configured").name;
     for (requested, cached) in [("local:///a.png", "local:///a.png"), ("local:///missing.png", &fallback)] {
@@ -70,7 +70,7 @@ async fn full_queue_rejects_only_images_and_drops_abandoned_jobs() {
     let mut config = Config::default();
     config.local.root = folder.path().to_owned();
     (config.server.workers, config.server.queue_max) = (2, 1);
-    config.server.request_timeout = base::Span::secs(600);
+    config.server.request_timeout = base::TimeSpan::secs(600);
     let service = Arc::new(Service::new(&config).await.expect("starts"));
     // One job takes the whole memory budget, so others queue even though a thread is free.
     let (started, is_started) = oneshot::channel();

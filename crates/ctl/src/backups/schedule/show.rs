@@ -4,7 +4,7 @@ use std::io::Write;
 use std::time::Duration;
 
 use anyhow::Result;
-use base::{Span, WallTime};
+use base::{TimeSpan, WallTime};
 use pd::backups::due_ms;
 use pd_server::backups::Summary;
 use proto::ferrite_agent::{Backups, Run, Schedule, Window};
@@ -120,7 +120,7 @@ fn span(ms: u64) -> Value {
     match ms {
         0 => Value::Null,
         _ if ms.is_multiple_of(DAY_MS) => format!("{}d", ms / DAY_MS).into(),
-        _ => Span(Duration::from_millis(ms)).to_string().into(),
+        _ => TimeSpan(Duration::from_millis(ms)).to_string().into(),
     }
 }
 

@@ -12,7 +12,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, ensure};
-use base::Span;
+use base::TimeSpan;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use bytes::Bytes;
 use clap::ValueEnum;
@@ -200,7 +200,7 @@ fn parse_ttl(text: &str) -> anyhow::Result<Option<Duration>> {
                     excerpt(text)
                 )
             };
-            text.parse::<Span>().map_err(invalid)?.0
+            text.parse::<TimeSpan>().map_err(invalid)?.0
         }
     };
     Ok((!ttl.is_zero()).then_some(ttl))

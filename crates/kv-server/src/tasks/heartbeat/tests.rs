@@ -1,7 +1,7 @@
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use base::{ClusterId, RegionId, Span, StoreId};
+use base::{ClusterId, RegionId, StoreId, TimeSpan};
 use engine::MemEngine;
 use raftstore::log::ledger::Ledger;
 use raftstore::log::{EngineLog, LogConfig};
@@ -52,8 +52,8 @@ fn start_store(dir: &Path, pd: &TestPd, reporter: Arc<Trap>) -> StoreHeartbeat {
         store: STORE,
         cluster: ClusterId(7),
         config: raftstore::Config {
-            tick: Span::millis(20),
-            lease: Span::millis(100),
+            tick: TimeSpan::millis(20),
+            lease: TimeSpan::millis(100),
             ..Default::default()
         },
         entry_memory: ByteSize::mib(16),

@@ -125,7 +125,7 @@ impl<'a> Share<'a> {
 impl Feed {
     async fn receive(&mut self) -> Result<()> {
         let received = runtime::timeout(STALL_TIMEOUT, self.watch.next()).await;
-        let received = received.map_err(|_| Error::FeedStalled(base::Span(STALL_TIMEOUT)))?;
+        let received = received.map_err(|_| Error::FeedStalled(base::TimeSpan(STALL_TIMEOUT)))?;
         let batch = received.expect("a feed ends only after an error")?;
         self.changes
             .extend(batch.changes.into_iter().zip(self.watch.details().to_vec()));

@@ -6,7 +6,7 @@ use std::cell::RefCell;
 use std::convert::Infallible;
 use std::time::Duration;
 
-use base::{Span, Ts, runtime};
+use base::{TimeSpan, Ts, runtime};
 use bytes::Bytes;
 use client::KeyRange;
 use proto::ferrite_backup::{StandbyPart, StandbyReport};
@@ -77,7 +77,7 @@ impl<'a> Part<'a> {
             let mut applied = applier.apply(goal).await?;
             while applied.position < goal {
                 let filled = runtime::timeout(FEED_TIMEOUT, applier.fill()).await;
-                filled.map_err(|_| backup::Error::FeedStalled(Span(FEED_TIMEOUT)))??;
+                filled.map_err(|_| backup::Error::FeedStalled(TimeSpan(FEED_TIMEOUT)))??;
                 applied = applier.apply(goal).await?;
             }
             reached = goal;

@@ -2,7 +2,7 @@
 
 use std::net::TcpListener;
 
-use base::{Span, WallTime};
+use base::{TimeSpan, WallTime};
 use blob_store::{Content, Form, Key};
 use build_cache::config::FerriteConfig;
 use build_cache::tier::{Conflict, Error, Ferrite, Head, Id, Purge, Terms, Tier as _};
@@ -139,8 +139,8 @@ async fn interrupted_and_late_sends_leave_the_cluster_intact() {
             endpoints: cluster.endpoints(),
             api: Api::V2,
             prefix: prefix.into(),
-            ttl: Span::secs(ttl),
-            timeout: Span::secs(60),
+            ttl: TimeSpan::secs(ttl),
+            timeout: TimeSpan::secs(60),
             ..Default::default()
         };
         let (tier, access) = (Ferrite::new(&config), config.access().cluster(config.timeout.0));

@@ -98,7 +98,7 @@ fn print_config_merges_flags_and_file() {
     ];
     let printed = Config::parse("printed", stdout(&run(&args)), None).expect("what is printed can be read");
     let mut wanted = Config::default();
-    wanted.raft.tick = base::Span::millis(50);
+    wanted.raft.tick = base::TimeSpan::millis(50);
     wanted.log.level = "debug".into();
     assert_eq!(printed, wanted);
     let by_variable = ferrite(&args[..2])

@@ -55,7 +55,7 @@ fn leader_without_third() -> (Peer, MonoTime) {
 fn idle_time_includes_a_round_of_heartbeats() {
     let (mut peer, mut now) = (lead_three_of_seed(1), START);
     peer.config = Arc::new(Config {
-        hibernate_after: base::Span(tick()),
+        hibernate_after: base::TimeSpan(tick()),
         ..Config::default()
     });
     for _ in 0..2 {
