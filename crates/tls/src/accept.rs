@@ -59,11 +59,7 @@ impl ServerOptions {
                     reason: error.to_string(),
                 })?;
                 let allowed = self.allowed_cn.clone();
-                builder.with_client_cert_verifier(if allowed.is_empty() {
-                    inner
-                } else {
-                    Arc::new(AllowedNames { inner, allowed })
-                })
+                builder.with_client_cert_verifier(Arc::new(AllowedNames { inner, allowed }))
             }
         };
         let chain = self.certificate.chain()?;

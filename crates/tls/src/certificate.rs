@@ -1,28 +1,14 @@
 //! Reads the fields of an X.509 certificate that rustls does not expose: its serial number, validity period, common names and hosts.
-//!
-//! The DER reader borrows from its input and checks every length against it.
 
 use std::net::IpAddr;
 
-const SEQUENCE: u8 = 0x30;
-const SET: u8 = 0x31;
-const BOOLEAN: u8 = 0x01;
-const OBJECT_ID: u8 = 0x06;
-const UTC_TIME: u8 = 0x17;
-const GENERALIZED_TIME: u8 = 0x18;
-/// UTF-8, printable, teletex and IA5 strings.
-const STRINGS: [u8; 4] = [0x0c, 0x13, 0x14, 0x16];
-/// The tag `[0]` of the version field, which version 1 omits.
-const VERSION: u8 = 0xa0;
-/// 2.5.4.3, the common name.
-const COMMON_NAME: [u8; 3] = [0x55, 0x04, 0x03];
+use x509_parser::asn1_rs::Tag;
+use x509_parser::certificate::X509Certificate;
+use x509_parser::extensions::GeneralName;
+use x509_parser::time::ASN1Time;
 
-/// The tag `[3]` of the extensions.
-const EXTENSIONS: u8 = 0xa3;
-/// 2.5.29.17, the subject alternative names.
-const ALTERNATIVE_NAMES: [u8; 3] = [0x55, 0x1d, 0x11];
-const DNS_NAME: u8 = 0x82;
-const IP_ADDRESS: u8 = 0x87;
+/// The types of a common name whose bytes can be UTF-8. Older authorities write teletex strings.
+const STRINGS: [Tag; 4] = [Tag::Utf8String, Tag::PrintableString, Tag::T61String, Tag::Ia5String];
 
 /// The parsed fields of a certificate. Times are in seconds since the Unix epoch.
 #[derive(Debug, PartialEq, Eq)]
@@ -39,58 +25,47 @@ pub struct CertificateInfo {
 
 impl CertificateInfo {
     /// Parses a certificate in DER. Returns `None` if it is malformed.
-    pub fn read(certificate: &[u8]) -> Option<CertificateInfo> {
-        let mut body = Der(Der(certificate).take(SEQUENCE)?);
-        let mut fields = Der(body.take(SEQUENCE)?);
-        let serial = match fields.next()? {
-            (VERSION, _) => fields.next()?.1,
-            (_, serial) => serial,
+    pub fn read(der: &[u8]) -> Option<CertificateInfo> {
+        let (_, certificate) = x509_parser::parse_x509_certificate(der).ok()?;
+        let serial = match certificate.raw_serial() {
+            [0, rest @ ..] if !rest.is_empty() => rest,
+            whole => whole,
         };
-        fields.take(SEQUENCE)?; // signature algorithm
-        fields.take(SEQUENCE)?; // issuer
-        let mut validity = Der(fields.take(SEQUENCE)?);
-        let (not_before, not_after) = (time(validity.next()?)?, time(validity.next()?)?);
-        let common_names = common_names(fields.take(SEQUENCE)?);
         Some(CertificateInfo {
-            serial: serial
-                .strip_prefix(&[0])
-                .filter(|rest| !rest.is_empty())
-                .unwrap_or(serial)
-                .to_vec(),
-            not_before,
-            not_after,
-            common_names,
-            hosts: hosts(fields).unwrap_or_default(),
+            serial: serial.to_vec(),
+            not_before: certificate.validity().not_before.timestamp(),
+            not_after: certificate.validity().not_after.timestamp(),
+            common_names: common_names(&certificate),
+            hosts: hosts(&certificate).unwrap_or_default(),
         })
     }
 }
 
-/// Reads the subject alternative names from the fields that follow the subject.
-fn hosts(mut fields: Der<'_>) -> Option<Vec<String>> {
-    let mut extensions = loop {
-        if let (EXTENSIONS, value) = fields.next()? {
-            break Der(Der(value).take(SEQUENCE)?);
-        }
+/// Formats a time of a certificate as `2026-01-31 12:00:00 UTC`.
+pub fn utc(seconds: i64) -> String {
+    let time = ASN1Time::from_timestamp(seconds)
+        .expect("the time is from a certificate")
+        .to_datetime();
+    let (hour, minute, second) = time.to_hms();
+    format!("{} {hour:02}:{minute:02}:{second:02} UTC", time.date())
+}
+
+fn common_names(certificate: &X509Certificate<'_>) -> Vec<String> {
+    let names = certificate.subject().iter_common_name();
+    let texts = names.filter(|name| STRINGS.contains(&name.attr_value().tag()));
+    texts
+        .filter_map(|name| Some(str::from_utf8(name.as_slice()).ok()?.to_owned()))
+        .collect()
+}
+
+fn hosts(certificate: &X509Certificate<'_>) -> Option<Vec<String>> {
+    let names = &certificate.subject_alternative_name().ok()??.value.general_names;
+    let host = |name: &GeneralName<'_>| match *name {
+        GeneralName::DNSName(name) => Some(name.to_owned()),
+        GeneralName::IPAddress(bytes) => Some(address(bytes)?.to_string()),
+        _ => None,
     };
-    loop {
-        let mut extension = Der(extensions.take(SEQUENCE)?);
-        if extension.take(OBJECT_ID) != Some(&ALTERNATIVE_NAMES) {
-            continue;
-        }
-        let value = match extension.next()? {
-            (BOOLEAN, _) => extension.next()?.1,
-            (_, value) => value,
-        };
-        let (mut names, mut found) = (Der(Der(value).take(SEQUENCE)?), Vec::new());
-        while let Some((kind, name)) = names.next() {
-            found.extend(match kind {
-                DNS_NAME => std::str::from_utf8(name).ok().map(str::to_owned),
-                IP_ADDRESS => address(name).map(|address| address.to_string()),
-                _ => None,
-            });
-        }
-        return Some(found);
-    }
+    Some(names.iter().filter_map(host).collect())
 }
 
 fn address(bytes: &[u8]) -> Option<IpAddr> {
@@ -98,106 +73,9 @@ fn address(bytes: &[u8]) -> Option<IpAddr> {
     short.or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from)).ok()
 }
 
-fn common_names(subject: &[u8]) -> Vec<String> {
-    let mut found = Vec::new();
-    let mut sets = Der(subject);
-    while let Some(set) = sets.take(SET) {
-        let mut pairs = Der(set);
-        while let Some(pair) = pairs.take(SEQUENCE) {
-            let mut pair = Der(pair);
-            if pair.take(OBJECT_ID) == Some(&COMMON_NAME)
-                && let Some((kind, value)) = pair.next()
-                && STRINGS.contains(&kind)
-                && let Ok(name) = std::str::from_utf8(value)
-            {
-                found.push(name.to_owned());
-            }
-        }
-    }
-    found
-}
-
-/// The unread part of a DER encoding.
-struct Der<'a>(&'a [u8]);
-
-impl<'a> Der<'a> {
-    /// Consumes the next value, and returns its tag and content.
-    fn next(&mut self) -> Option<(u8, &'a [u8])> {
-        let (&tag, rest) = self.0.split_first()?;
-        let (&first, mut rest) = rest.split_first()?;
-        let mut length = usize::from(first);
-        if first & 0x80 != 0 {
-            let count = usize::from(first & 0x7f);
-            if !(1..=4).contains(&count) {
-                return None;
-            }
-            let (bytes, after) = rest.split_at_checked(count)?;
-            length = bytes.iter().fold(0, |length, &byte| length << 8 | usize::from(byte));
-            rest = after;
-        }
-        let (value, rest) = rest.split_at_checked(length)?;
-        self.0 = rest;
-        Some((tag, value))
-    }
-
-    /// Consumes the next value, and returns its content if it has this tag.
-    fn take(&mut self, expected: u8) -> Option<&'a [u8]> {
-        self.next().filter(|(tag, _)| *tag == expected).map(|(_, value)| value)
-    }
-}
-
-/// Parses `YYMMDDhhmmssZ` or `YYYYMMDDhhmmssZ` into seconds since the Unix epoch.
-fn time((kind, text): (u8, &[u8])) -> Option<i64> {
-    let (year_digits, text) = match kind {
-        UTC_TIME => (2, text),
-        GENERALIZED_TIME => (4, text),
-        _ => return None,
-    };
-    let digits = text.strip_suffix(b"Z")?;
-    if digits.len() != year_digits + 10 || !digits.iter().all(u8::is_ascii_digit) {
-        return None;
-    }
-    let number = |digits: &[u8]| {
-        digits
-            .iter()
-            .fold(0_i64, |number, digit| number * 10 + i64::from(digit - b'0'))
-    };
-    let (year, rest) = digits.split_at_checked(year_digits)?;
-    let year = match (year_digits, number(year)) {
-        (2, year @ 50..) => 1900 + year,
-        (2, year) => 2000 + year,
-        (_, year) => year,
-    };
-    let parts: Vec<i64> = rest.chunks(2).map(number).collect();
-    let &[month, day, hour, minute, second] = parts.as_slice() else {
-        return None;
-    };
-    ((1..=12).contains(&month)).then(|| days(year, month, day) * 86_400 + hour * 3_600 + minute * 60 + second)
-}
-
-/// Returns the days from 1970-01-01 to a Gregorian date. Counting years from March puts the leap day last.
-fn days(year: i64, month: i64, day: i64) -> i64 {
-    let year = if month <= 2 { year - 1 } else { year };
-    let day_of_year = (153 * ((month + 9) % 12) + 2) / 5 + day - 1;
-    year * 365 + year.div_euclid(4) - year.div_euclid(100) + year.div_euclid(400) + day_of_year - 719_468
-}
-
-/// Formats seconds since the Unix epoch as `2026-01-31 12:00:00 UTC`.
-pub fn utc(seconds: i64) -> String {
-    let (date, time) = (seconds.div_euclid(86_400), seconds.rem_euclid(86_400));
-    // Search upwards from a lower bound of the year.
-    let year = (1970 + (date / 365).min(date / 366) - 1..)
-        .find(|&year| days(year + 1, 1, 1) > date)
-        .unwrap_or(1970);
-    let month = (1..12).find(|&month| days(year, month + 1, 1) > date).unwrap_or(12);
-    let day = date - days(year, month, 1) + 1;
-    let (hour, minute, second) = (time / 3_600, time / 60 % 60, time % 60);
-    format!("{year:04}-{month:02}-{day:02} {hour:02}:{minute:02}:{second:02} UTC")
-}
-
 #[cfg(test)]
 mod tests {
-    use rcgen::{CertificateParams, DnType, KeyPair, date_time_ymd};
+    use rcgen::{CertificateParams, DnType, DnValue, KeyPair, date_time_ymd};
 
     use super::*;
 
@@ -222,6 +100,23 @@ mod tests {
     }
 
     #[test]
+    fn a_common_name_is_read_in_each_type_of_text() {
+        let teletex = DnValue::TeletexString("store-1".try_into().unwrap());
+        let printable = DnValue::PrintableString("store-1".try_into().unwrap());
+        let ia5 = DnValue::Ia5String("store-1".try_into().unwrap());
+        let utf16 = DnValue::BmpString("store-1".try_into().unwrap());
+        for (name, count) in [(teletex, 1), (printable, 1), (ia5, 1), (utf16, 0)] {
+            let mut params = CertificateParams::default();
+            params.distinguished_name.push(DnType::CommonName, name);
+            params.serial_number = Some(vec![0x80, 1].into());
+            let certificate = params.self_signed(&KeyPair::generate().unwrap()).unwrap();
+            let info = CertificateInfo::read(certificate.der()).unwrap();
+            assert_eq!(info.common_names, ["store-1"][..count]);
+            assert_eq!(info.serial, [0x80, 1]);
+        }
+    }
+
+    #[test]
     fn truncated_or_corrupt_certificates_do_not_panic() {
         let whole = certificate();
         for length in 0..whole.len() {
@@ -237,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn times_are_parsed_and_formatted() {
+    fn times_are_formatted() {
         for (seconds, text) in [
             (0, "1970-01-01 00:00:00 UTC"),
             (951_782_400, "2000-02-29 00:00:00 UTC"),
@@ -247,10 +142,5 @@ mod tests {
         ] {
             assert_eq!(utc(seconds), text);
         }
-        assert_eq!(utc(days(1, 1, 1) * 86_400), "0001-01-01 00:00:00 UTC");
-        assert_eq!(time((UTC_TIME, b"240229235959Z")), Some(1_709_251_199));
-        assert_eq!(time((GENERALIZED_TIME, b"21000301000000Z")), Some(4_107_542_400));
-        assert_eq!(time((UTC_TIME, b"241329235959Z")), None);
-        assert_eq!(time((UTC_TIME, b"2402292359Z")), None);
     }
 }

@@ -56,7 +56,7 @@ impl Credential {
         Some(Credential {
             names: info.common_names,
             authority: root.map(authority_id).unwrap_or_default(),
-            serial: hex(&info.serial),
+            serial: hex::encode(&info.serial),
             issued_at: WallTime(dated.copied().map_or(valid_from, u64::from_be_bytes)),
         })
     }
@@ -64,11 +64,7 @@ impl Credential {
 
 pub(crate) fn authority_id(root: &TrustAnchor<'_>) -> String {
     let digest = ring::digest::digest(&ring::digest::SHA256, &root.subject_public_key_info);
-    hex(&digest.as_ref()[..AUTHORITY_ID_BYTES])
-}
-
-fn hex(bytes: &[u8]) -> String {
-    Vec::from_iter(bytes.iter().map(|byte| format!("{byte:02x}"))).concat()
+    hex::encode(&digest.as_ref()[..AUTHORITY_ID_BYTES])
 }
 
 #[cfg(test)]

@@ -16,7 +16,7 @@ pub fn common_names(certificate: &CertificateDer<'_>) -> Vec<String> {
         .unwrap_or_default()
 }
 
-/// Accepts a certificate if `inner` does and one of its common names is in `allowed`.
+/// Accepts a certificate if `inner` does and one of its common names is in `allowed`. An empty list allows every name.
 #[derive(Debug)]
 pub struct AllowedNames {
     pub inner: Arc<dyn ClientCertVerifier>,
@@ -43,11 +43,7 @@ impl ClientCertVerifier for AllowedNames {
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
         let verified = self.inner.verify_client_cert(end_entity, intermediates, now)?;
-        if common_names(end_entity).iter().any(|name| self.allowed.contains(name)) {
-            Ok(verified)
-        } else {
-            Err(Error::InvalidCertificate(CertificateError::ApplicationVerificationFailure))
-        }
+        check(end_entity, &self.allowed).map(|()| verified).map_err(Error::from)
     }
 
     fn verify_tls12_signature(
@@ -70,5 +66,27 @@ impl ClientCertVerifier for AllowedNames {
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
         self.inner.supported_verify_schemes()
+    }
+}
+
+/// rustls does not parse every field. A certificate that cannot be read would have no identity, and so could not be revoked.
+fn check(certificate: &[u8], allowed: &[String]) -> Result<(), CertificateError> {
+    let info = CertificateInfo::read(certificate).ok_or(CertificateError::BadEncoding)?;
+    if allowed.is_empty() || info.common_names.iter().any(|name| allowed.contains(name)) {
+        Ok(())
+    } else {
+        Err(CertificateError::ApplicationVerificationFailure)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_unreadable_certificate_is_rejected_even_if_every_name_is_allowed() {
+        let certificate = rcgen::generate_simple_self_signed([]).unwrap().cert;
+        assert_eq!(check(certificate.der(), &[]), Ok(()));
+        assert_eq!(check(&certificate.der()[..100], &[]), Err(CertificateError::BadEncoding));
     }
 }
