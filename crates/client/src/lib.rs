@@ -65,7 +65,7 @@ pub use metrics::{CommandMetrics, Metrics, RequestOutcome};
 pub use options::{Api, ClientOptions, Keyspace, ReadFrom};
 pub use pd::Pd;
 #[doc(hidden)]
-pub use pd::ReadAhead;
+pub use pd::{ReadAhead, discovery};
 pub use profile::{Profile, ProfileError};
 pub use raw::{Checksum, RawClient, Swap, Ttl};
 pub use scan::ScanOptions;

@@ -2,6 +2,7 @@
 
 mod clock;
 mod connection;
+pub mod discovery;
 mod gc;
 mod read_ahead;
 mod response;

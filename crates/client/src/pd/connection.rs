@@ -1,4 +1,4 @@
-//! Finds the PD leader, follows its changes, and retries requests to it.
+//! Keeps a connection to the PD leader, follows its changes, and retries requests to it.
 
 use std::collections::BTreeSet;
 use std::future::Future;
@@ -8,9 +8,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use base::{MonoTime, runtime};
+use futures::StreamExt;
 use futures::future::join_all;
 use futures::stream::FuturesUnordered;
-use futures::{FutureExt as _, StreamExt};
 use parking_lot::RwLock;
 use proto::ferrite_clock::clock_client::ClockClient;
 use proto::keyspacepb::keyspace_client::KeyspaceClient;
@@ -19,11 +19,12 @@ use proto::pdpb::pd_client::PdClient;
 use tls::{Channel, Dialer};
 use tonic::{Code, Response, Status};
 
+use super::discovery::{self, Leader, fetch_members, leader_urls};
 use super::response::{PdResponse, check_header};
 use crate::call::{Call, Seeds};
 use crate::error::{PdError, is_rejection, was_not_sent};
 use crate::metrics::RequestOutcome;
-use crate::relay::{CHECK_AFTER, CHECK_INTERVAL, PROBE_TIMEOUT, Path, probe};
+use crate::relay::{CHECK_AFTER, CHECK_INTERVAL, Path, probe};
 use crate::request::Command;
 use crate::retry::Cause;
 use crate::{Error, Hint, net, simulator};
@@ -92,6 +93,19 @@ impl Link {
         })
     }
 
+    /// If no advertised URL is reachable, the address that has responded may be a forwarded port of the leader.
+    fn to_leader(dialer: &Dialer, leader: Leader) -> Result<Link, Error> {
+        let path = leader.path.clone().unwrap_or_else(|| {
+            tracing::warn!(
+                advertised = ?leader.urls(),
+                used = leader.named_by,
+                "the placement driver's advertised URLs cannot be reached"
+            );
+            Path::direct(leader.named_by.clone())
+        });
+        Link::new(dialer, path, leader.reply)
+    }
+
     fn entry(&self) -> Option<&str> {
         self.is_entry.then_some(self.url.as_str())
     }
@@ -111,7 +125,7 @@ impl Shared {
         let mut broken = None;
         let (link, cluster_id) = loop {
             call.on_try();
-            let found = find_leader(&dialer, seeds.iter(), 0, call.left()).await;
+            let found = find_leader(&dialer, &seeds, 0, call.left()).await;
             match found.map_err(|error| prefer_broken(error, &mut broken)) {
                 Ok(found) => break found,
                 Err(error @ (Error::BadAddress { .. } | Error::WrongCluster { .. } | Error::Tls { .. })) => return Err(error),
@@ -129,8 +143,7 @@ impl Shared {
         let wait = OTHERS_MAX.min(call.left());
         let others = others.map(|seed| fetch_members(&dialer, seed, cluster_id, wait));
         for reply in join_all(others).await {
-            // A member that is starting reports cluster ID 0.
-            if let Err(error @ Error::WrongCluster { actual: 1.., .. }) = reply {
+            if let Err(error @ Error::WrongCluster { .. }) = reply.map_err(Error::from) {
                 return Err(error);
             }
         }
@@ -323,8 +336,12 @@ impl Shared {
         {
             match reply {
                 Ok(reply) if leader_urls(&reply).is_some_and(|urls| !urls.contains(&asked.path.target)) => {
-                    match connect_to_leader(&self.direct, address, reply).await {
-                        Ok((link, _)) if link.path != asked.path => {
+                    let leader = discovery::locate(&self.direct, address, reply).await;
+                    match leader
+                        .map_err(Error::from)
+                        .and_then(|leader| Link::to_leader(&self.direct, leader))
+                    {
+                        Ok(link) if link.path != asked.path => {
                             self.switch_to(link);
                             return true;
                         }
@@ -346,7 +363,7 @@ impl Shared {
             if !Arc::ptr_eq(failed, &self.link()) {
                 return;
             }
-            match find_leader(&self.direct, self.candidates(failed).into_iter(), self.cluster_id, left).await {
+            match find_leader(&self.direct, &self.candidates(failed), self.cluster_id, left).await {
                 Ok((link, _)) => self.switch_to(link),
                 Err(error) => tracing::debug!(error = %base::log::chain(&error), "find the placement driver's leader"),
             }
@@ -356,133 +373,26 @@ impl Shared {
     }
 
     /// Returns the addresses of known members and the configured endpoints.
-    fn candidates<'a>(&'a self, known: &'a Link) -> BTreeSet<&'a String> {
-        known.members.iter().chain(&self.seeds).collect()
+    fn candidates(&self, known: &Link) -> Vec<String> {
+        let distinct = BTreeSet::from_iter(known.members.iter().chain(&self.seeds));
+        distinct.into_iter().cloned().collect()
     }
 }
 
-/// Asks all `candidates` for the leader of cluster `expected` (0 for any). Returns a connection to the leader and the cluster ID,
-/// from the first useful response.
-async fn find_leader<'a>(
-    dialer: &Dialer,
-    candidates: impl Iterator<Item = &'a String>,
-    expected: u64,
-    left: Duration,
-) -> Result<(Link, u64), Error> {
-    let time = MEMBERS_MAX.min(left);
-    let candidates: &Vec<&String> = &candidates.collect();
-    let mut asked = FuturesUnordered::new();
-    for address in candidates {
-        asked.push(async move {
-            let members = fetch_members(dialer, address, expected, time).await?;
-            if leader_urls(&members).is_none()
-                && let Some(found) = ask_other_members(dialer, &members, candidates, time).await
-            {
-                return Ok(found);
-            }
-            connect_to_leader(dialer, address, members).await
-        });
-    }
-    // Prefer a permanent error as the cause. Another server's port ranks lowest, because the other endpoints may recover.
-    let rank = |error: &Error| (!error.is_not_pd(), error.hint() == Hint::Configuration);
-    let mut last = None;
-    while let Some(response) = asked.next().await {
-        match response {
-            Ok(found) => return Ok(found),
-            Err(error) => last = last.into_iter().chain([error]).max_by_key(rank),
-        }
-    }
-    Err(last.unwrap_or_else(|| Error::Pd {
-        kind: PdError::Other,
-        message: "no endpoint was given".into(),
-    }))
-}
-
-/// Asks the members in `reply` that are not among the `asked`. Its sender knows no leader, but may only be cut off from it.
-async fn ask_other_members(
-    dialer: &Dialer,
-    reply: &pdpb::GetMembersResponse,
-    asked: &[&String],
-    time: Duration,
-) -> Option<(Link, u64)> {
-    let (cluster_id, mut pending) = (reply.header.as_ref()?.cluster_id, FuturesUnordered::new());
-    for member in &reply.members {
-        if let Some(address) = member.client_urls.first().filter(|url| !asked.contains(url)) {
-            pending.push(async move {
-                let members = fetch_members(dialer, address, cluster_id, time.min(PROBE_TIMEOUT)).await?;
-                connect_to_leader(dialer, address, members).await
-            });
-        }
-    }
-    loop {
-        if let Ok(found) = pending.next().await? {
-            return Some(found);
-        }
-    }
-}
-
-/// Fetches the member list from one member.
-async fn fetch_members(dialer: &Dialer, address: &str, expected: u64, time: Duration) -> Result<pdpb::GetMembersResponse, Error> {
-    let mut client = PdClient::new(net::to_pd(dialer, address, false)?);
-    let asked = client.get_members(pdpb::GetMembersRequest {
-        header: Some(Default::default()),
-    });
-    let response = runtime::timeout(time, asked).await;
-    let response = response.unwrap_or_else(|_| Err(Status::deadline_exceeded("timed out while asking for the PD leader")));
-    let explain = |status: Status| match status.code() {
-        Code::Unimplemented => Error::not_pd(address),
-        _ => Error::rpc(address, status),
-    };
-    let response = response.map_err(explain)?.into_inner();
-    let cluster_id = response.header.as_ref().map_or(0, |header| header.cluster_id);
-    check_header(
-        response.header.as_ref(),
-        address,
-        if expected == 0 { cluster_id } else { expected },
-    )?;
-    Ok(response)
-}
-
-/// Returns the leader's URLs, if there is a leader.
-fn leader_urls(reply: &pdpb::GetMembersResponse) -> Option<&Vec<String>> {
-    let leader = reply.leader.as_ref()?;
-    Some(&leader.client_urls).filter(|urls| !urls.is_empty())
-}
-
-/// Connects to the leader named by the member at `address`, and returns the link and the cluster ID.
-async fn connect_to_leader(dialer: &Dialer, address: &str, reply: pdpb::GetMembersResponse) -> Result<(Link, u64), Error> {
-    let urls = leader_urls(&reply).ok_or_else(|| Error::Pd {
-        kind: PdError::Other,
-        message: "PD has no leader: a majority of its members must be up and connected".into(),
+/// Returns a connection to the leader of cluster `expected` (0 for any), and the cluster ID.
+async fn find_leader(dialer: &Dialer, candidates: &[String], expected: u64, left: Duration) -> Result<(Link, u64), Error> {
+    let found = discovery::find_leader(dialer, candidates, expected, MEMBERS_MAX.min(left)).await;
+    let leader = found.map_err(|misses| {
+        // Prefer a permanent error as the cause. Another server's port ranks lowest, because the other endpoints may recover.
+        let rank = |error: &Error| (!error.is_not_pd(), error.hint() == Hint::Configuration);
+        let worst = misses.into_iter().map(Error::from).max_by_key(rank);
+        worst.unwrap_or_else(|| Error::Pd {
+            kind: PdError::Other,
+            message: "no endpoint was given".into(),
+        })
     })?;
-    let cluster_id = reply.header.as_ref().map_or(0, |header| header.cluster_id);
-    let path = path_to_leader(dialer, cluster_id, urls, address).await;
-    Ok((Link::new(dialer, path, reply)?, cluster_id))
-}
-
-/// Returns the path to the first reachable advertised URL, or else through `answered`, the address that just responded. If that
-/// does not relay, it may be a forwarded port of the leader.
-async fn path_to_leader(dialer: &Dialer, cluster_id: u64, advertised: &[String], answered: &str) -> Path {
-    let attempt = |path: Path| {
-        let found = async move {
-            if path.is_relayed() {
-                return Some(probe::pd(dialer, cluster_id, path).await?.0);
-            }
-            (path.target == answered || net::reachable(dialer, &path.target).await).then_some(path)
-        };
-        found.boxed()
-    };
-    for url in advertised {
-        if let Some(path) = probe::race(&Path::direct(url.clone()), &[answered.to_owned()], attempt).await {
-            return path;
-        }
-    }
-    tracing::warn!(
-        ?advertised,
-        used = answered,
-        "the placement driver's advertised URLs cannot be reached"
-    );
-    Path::direct(answered.to_owned())
+    let cluster_id = leader.cluster_id;
+    Ok((Link::to_leader(dialer, leader)?, cluster_id))
 }
 
 fn unreachable(endpoints: &[String], waited: Duration, over: Error) -> Error {

@@ -2,12 +2,14 @@
 //!
 //! If only other members reach the leader, one of them relays all of this ([`client::relay`]).
 
+use std::collections::BTreeSet;
 use std::pin::pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use base::{ClusterId, MonoTime, RegionId, Ts};
+use client::discovery::{self, Miss};
 use client::relay::{CHECK_AFTER, CHECK_INTERVAL, Path, probe};
 use futures::{FutureExt as _, StreamExt};
 use parking_lot::Mutex;
@@ -36,10 +38,8 @@ const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
 /// The timeout for asking one endpoint for the leader. It is short, so that a dead member does not use up the time for a
 /// failover.
 const FIND_TIMEOUT: Duration = Duration::from_millis(700);
-/// Also covers the connection to the leader that the endpoint names, which may need a relay.
-const FIND_AND_DIAL_TIMEOUT: Duration = Duration::from_secs(3);
-/// The most members that one search asks in addition to those that it starts with.
-const DISCOVERED_MAX: usize = 7;
+/// Longer, so that a silent leader counts as a delay and not as a failed connection.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// The keepalive interval and timeout. They are short, so that an unreachable former leader does not keep region heartbeats from
 /// its successor.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
@@ -353,92 +353,45 @@ struct Found {
     connection: Arc<Connection>,
 }
 
-/// Asks each endpoint in turn for the leader. Another cluster may have reused an address, so a cluster id mismatch is a permanent
-/// failure only if all endpoints have it.
+/// Finds the leader, and connects to it.
 async fn find_leader(endpoints: &[String], dialer: &Dialer, expected: Option<ClusterId>) -> Result<Found, Failure> {
-    let (mut transient, mut foreign) = (None, None);
-    let mut endpoints = endpoints.to_vec();
-    for index in 0..endpoints.len() + DISCOVERED_MAX {
-        let Some(endpoint) = endpoints.get(index).cloned() else {
-            break;
-        };
-        let due = MonoTime::now() + FIND_TIMEOUT;
-        match tokio::time::timeout(FIND_AND_DIAL_TIMEOUT, leader_via(&endpoint, dialer, &mut endpoints)).await {
-            Ok(Ok(found)) => match expected.filter(|&expected| expected != found.cluster) {
-                None => return Ok(found),
-                Some(expected) => {
-                    let found = found.cluster;
-                    foreign = Some(Error::WrongCluster { expected, found });
-                }
-            },
-            // A member that is down must not hide one that is worth waiting for.
-            Ok(Err(reason)) if MonoTime::now() < due => {
-                transient = transient.filter(|earlier: &String| is_delay(earlier)).or(Some(reason))
-            }
-            // The connection has timeouts of its own, which can fire first.
-            Ok(Err(_)) | Err(_) => transient = Some(TIMED_OUT.to_owned()),
-        }
-    }
-    Err(match (transient, foreign) {
-        (None, Some(foreign)) => Failure::Permanent(foreign),
-        (transient, _) => Failure::Transient(transient.unwrap_or_else(|| "no endpoint is given".to_owned())),
-    })
-}
-
-/// A member that knows no leader may only be cut off from it, so the members that it lists are added to `to_ask`.
-async fn leader_via(endpoint: &str, dialer: &Dialer, to_ask: &mut Vec<String>) -> Result<Found, String> {
-    let asked = async {
-        let seed = dial(Path::direct(endpoint.to_owned()), dialer).await?;
-        match PdClient::new(seed.channel.clone())
-            .get_members(GetMembersRequest::default())
-            .await
-        {
-            Ok(response) => Ok((seed, response.into_inner())),
-            Err(status) => Err(tls::explain_error(&status).unwrap_or_else(|| status.message().to_owned())),
-        }
-    };
-    let (seed, response) = tokio::time::timeout(FIND_TIMEOUT, asked).await.map_err(|_| TIMED_OUT)??;
-    let cluster = ClusterId(response.header.unwrap_or_default().cluster_id);
-    let mut endpoints: Vec<String> = response.members.into_iter().flat_map(|member| member.client_urls).collect();
-    // A member of a new cluster can know its leader before the cluster has an id.
-    let Some(leader) = response.leader.filter(|_| cluster.0 != 0) else {
-        endpoints.retain(|url| !to_ask.contains(url));
-        to_ask.extend(endpoints);
-        return Err(NO_LEADER.to_owned());
-    };
+    let found = discovery::find_leader(dialer, endpoints, expected.map_or(0, |cluster| cluster.0), FIND_TIMEOUT).await;
+    let leader = found.map_err(failure_of)?;
+    // Without a path, the attempt gives the reason.
+    let path = leader.path.clone().unwrap_or_else(|| Path::direct(leader.urls()[0].clone()));
+    let dialled = tokio::time::timeout(FIND_TIMEOUT, dial(path, dialer)).await;
+    let connection = dialled
+        .unwrap_or_else(|_| Err(TIMED_OUT.to_owned()))
+        .map_err(Failure::Transient)?;
     // Keep the endpoint that worked, in case the advertised addresses are unreachable.
-    endpoints.push(endpoint.to_owned());
-    endpoints.sort();
-    endpoints.dedup();
-    let mut connection = seed;
-    if !leader.client_urls.iter().any(|url| url == endpoint)
-        && let Some(url) = leader.client_urls.first()
-    {
-        connection = dial_leader(url, endpoint, cluster, dialer).await?;
-    }
+    let members = leader.reply.members.into_iter().flat_map(|member| member.client_urls);
     Ok(Found {
-        cluster,
-        // Ferrite's PD has offered timestamps in frames since its first release.
-        is_tikv: !leader.ferrite_tso_frames,
-        endpoints,
+        cluster: ClusterId(leader.cluster_id),
+        // Ferrite's PD always offers timestamps in frames.
+        is_tikv: !leader.reply.leader.is_some_and(|leader| leader.ferrite_tso_frames),
+        endpoints: Vec::from_iter(BTreeSet::from_iter(members.chain([leader.named_by]))),
         connection,
     })
 }
 
-/// Connects to the leader at `url`, or else through `follower`. An error is that of the direct path.
-async fn dial_leader(url: &str, follower: &str, cluster: ClusterId, dialer: &Dialer) -> Result<Arc<Connection>, String> {
-    let reason = &Mutex::new(String::new());
-    let attempt = |path: Path| {
-        let dialled = async move {
-            if path.is_relayed() {
-                return dial(probe::pd(dialer, cluster.0, path).await?.0, dialer).await.ok();
-            }
-            dial(path, dialer).await.map_err(|error| *reason.lock() = error).ok()
-        };
-        dialled.boxed()
+/// Another cluster may have reused an address, so a wrong cluster is a permanent failure only if all endpoints have one.
+fn failure_of(misses: Vec<Miss>) -> Failure {
+    let failure = |miss| match miss {
+        Miss::TimedOut { .. } => Failure::Transient(TIMED_OUT.to_owned()),
+        Miss::NoLeader => Failure::Transient(NO_LEADER.to_owned()),
+        Miss::Failed(client::Error::WrongCluster { expected, actual, .. }) => Failure::Permanent(Error::WrongCluster {
+            expected: ClusterId(expected),
+            found: ClusterId(actual),
+        }),
+        Miss::Failed(error) => Failure::Transient(base::log::chain(&error).to_string()),
     };
-    let connection = probe::race(&Path::direct(url.to_owned()), &[follower.to_owned()], attempt).await;
-    connection.ok_or_else(|| reason.lock().clone())
+    // A member that is down must not hide one that is worth waiting for.
+    let rank = |failure: &Failure| match failure {
+        Failure::Permanent(_) => None,
+        Failure::Transient(reason) => Some(is_delay(reason)),
+    };
+    let worst = misses.into_iter().map(failure).max_by_key(rank);
+    worst.unwrap_or_else(|| Failure::Transient("no endpoint is given".to_owned()))
 }
 
 async fn dial(path: Path, dialer: &Dialer) -> Result<Arc<Connection>, String> {
@@ -446,7 +399,7 @@ async fn dial(path: Path, dialer: &Dialer) -> Result<Arc<Connection>, String> {
     let endpoint = endpoint
         .map_err(|error| error.to_string())?
         .tcp_nodelay(true)
-        .connect_timeout(FIND_TIMEOUT)
+        .connect_timeout(CONNECT_TIMEOUT)
         .http2_keep_alive_interval(KEEPALIVE_INTERVAL)
         .keep_alive_timeout(KEEPALIVE_TIMEOUT)
         .keep_alive_while_idle(true);
