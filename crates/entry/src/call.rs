@@ -9,6 +9,7 @@ use bytes::Bytes;
 use futures::stream::BoxStream;
 use http_body_util::{BodyStream, Full, StreamBody};
 use hyper::body::Frame;
+use net::limits::Budget;
 use net::listen::{ConnectionState, FORWARDED_HOST};
 use net::request_memory::{self, METER, Metered};
 use net::tenants::Caller;
@@ -21,7 +22,7 @@ use tonic::body::Body;
 use tonic::codec::CompressionEncoding;
 use tower::Service as _;
 
-use crate::budget::{Budget, Share};
+use crate::budget::Share;
 use crate::directory::Directory;
 use crate::links::Links;
 use crate::node::{Failure, LocalStore, Node};
@@ -121,7 +122,7 @@ impl Call {
     /// Returns the share of the client's connection in the memory of responses.
     pub fn share(&self) -> Share {
         let share = self.connection.get::<OnceLock<Share>>();
-        share.get_or_init(|| self.shared.budget.share()).clone()
+        share.get_or_init(|| Share::of(&self.shared.budget)).clone()
     }
 
     /// Returns the messages of a stream, each of which counts as request memory. They are decompressed.

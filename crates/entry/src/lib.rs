@@ -47,12 +47,12 @@ use std::sync::Arc;
 
 use axum::Router;
 use base::ClusterId;
+use net::limits::Budget;
 use net::listen::Served;
 use tls::Dialer;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use self::budget::Budget;
 use self::call::Shared;
 use self::directory::Directory;
 pub use self::node::LocalStore;

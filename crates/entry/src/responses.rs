@@ -14,7 +14,7 @@ use tonic::body::Body;
 use tonic::metadata::GRPC_CONTENT_TYPE;
 use tonic::{Code, Status};
 
-use crate::budget::{Reservation, Share, UNCOUNTED_BYTES};
+use crate::budget::{Memory, Share, UNCOUNTED_BYTES};
 use crate::node::Node;
 use crate::wire::{self, PREFIX};
 
@@ -48,7 +48,7 @@ pub struct Relayed {
 
 struct Counted {
     framed: Vec<u8>,
-    _memory: Reservation,
+    _memory: Memory,
 }
 
 impl Messages {
@@ -138,7 +138,7 @@ impl Messages {
         })
     }
 
-    async fn buffer(&mut self, length: usize, _memory: Reservation) -> Result<Bytes, Status> {
+    async fn buffer(&mut self, length: usize, _memory: Memory) -> Result<Bytes, Status> {
         let mut framed = Vec::with_capacity(length);
         while framed.len() < length {
             let piece = poll_fn(|cx| self.poll_piece(cx, length - framed.len())).await?;

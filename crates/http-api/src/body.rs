@@ -5,9 +5,10 @@ use std::time::Duration;
 use axum::body::{Body, BodyDataStream, HttpBody as _};
 use axum::http::{HeaderMap, StatusCode, header};
 use futures::StreamExt as _;
+use net::limits::Reservation;
 use tokio::time::{Instant, timeout, timeout_at};
 
-use crate::budget::{Held, Share};
+use crate::budget::Share;
 use crate::failure::{Code, Failure};
 
 /// Fits the largest default value in hexadecimal.
@@ -37,7 +38,7 @@ impl Upload {
     }
 
     /// Returns the body, and the memory that its request must keep. It waits for that memory for up to `patience`.
-    pub async fn read(&mut self, share: &Share, patience: Duration) -> Result<(Vec<u8>, Option<Held>), Failure> {
+    pub async fn read(&mut self, share: &Share, patience: Duration) -> Result<(Vec<u8>, Option<Reservation>), Failure> {
         check_length(self.length.unwrap_or(0))?;
         let (mut body, mut memory, mut deadline) = (Vec::new(), None, Instant::now() + STEP_TIMEOUT);
         self.is_arriving = true;

@@ -7,8 +7,8 @@ use std::time::Duration;
 use base::{MonoTime, Ts};
 use bytes::Bytes;
 use client::TxnClient;
+use net::limits::Reservation;
 
-use crate::budget::Held;
 use crate::failure::{Code, Failure};
 use crate::sessions::Session;
 
@@ -21,12 +21,12 @@ pub struct Call {
     pub session: Arc<Session>,
     client: TxnClient,
     deadline: MonoTime,
-    _admission: Held,
-    _body: Option<Held>,
+    _admission: Reservation,
+    _body: Option<Reservation>,
 }
 
 impl Call {
-    pub async fn begin(session: Arc<Session>, timeout: Duration, body: Option<Held>) -> Result<Call, Failure> {
+    pub async fn begin(session: Arc<Session>, timeout: Duration, body: Option<Reservation>) -> Result<Call, Failure> {
         let requests = &session.shares.requests;
         Ok(Call {
             deadline: MonoTime::now() + timeout,

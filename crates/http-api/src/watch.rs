@@ -14,11 +14,11 @@ use base::Ts;
 use bytes::Bytes;
 use client::{Change, ChangeBatch, ChangeDetails, ChangeKind, KeyRange, Watch, WatchError, WatchOptions};
 use futures::{StreamExt as _, stream};
+use net::limits::Reservation;
 use serde::Serialize;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
-use crate::budget::Held;
 use crate::call::{Call, UNCOUNTED_BYTES, by_size};
 use crate::failure::{Code, Failure};
 use crate::metrics::WATCHES;
@@ -43,7 +43,7 @@ struct Feed {
     range: KeyRange,
     options: WatchOptions,
     events: mpsc::Sender<Bytes>,
-    _buffer: Held,
+    _buffer: Reservation,
 }
 
 #[derive(Serialize)]
@@ -121,7 +121,7 @@ impl Feed {
             self.send_batch(start, &[]).await?;
         }
         // The memory of the large buffer, and the commit that needs it.
-        let mut large: Option<(Held, Ts)> = None;
+        let mut large: Option<(Reservation, Ts)> = None;
         while let Some(next) = watch.next().await {
             match next {
                 Ok(batch) => {

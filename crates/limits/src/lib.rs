@@ -1,12 +1,14 @@
-//! The limits on a store's requests and responses, and the memory budget of responses.
+//! The limits on a store's requests and responses, the memory budget of responses, and the [`Budget`] of other servers.
 //!
 //! The network layer and the request logic both enforce them. A test in `net` compares the constants with the table in
 //! `docs/reference/limits.md`.
 
+mod budget;
 mod responses;
 
 use std::time::Duration;
 
+pub use self::budget::{Budget, Reservation};
 pub use self::responses::{ResponseQuota, Share, Turn, counted, set_response_budget};
 
 /// The maximum length of a key as the client sends it. Range bounds are limited only by the message size.

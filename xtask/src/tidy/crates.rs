@@ -49,7 +49,7 @@ const EDGES: &[(&str, &str)] = &[
     ("redis-model", "base client"),
     ("cache-proxy", "base tls http-guard client chassis redis-model netstack dpdk"),
     ("resample", ""),
-    ("thumbnails", "base tls http-guard client blob-store chassis resample"),
+    ("thumbnails", "base tls http-guard client limits blob-store chassis resample"),
 ];
 
 /// Returns true if `dependency` names a workspace crate. `server` is the library of `crates/ferrite`.

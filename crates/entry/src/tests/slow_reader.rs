@@ -4,7 +4,7 @@ use futures::FutureExt as _;
 use prost::Message as _;
 
 use super::*;
-use crate::budget::{Reservation, SHARES};
+use crate::budget::{Memory, SHARES, Share};
 
 const SHARE_BYTES: usize = MEMORY_BYTES / SHARES;
 
@@ -13,14 +13,14 @@ async fn slow_reader(rig: &Rig) -> Commands {
     Commands::open(Dialer::plain().connect_lazy(endpoint.initial_stream_window_size(64u32 << 10))).await
 }
 
-fn take_free_shares(budget: &Budget) -> Vec<Reservation> {
-    std::iter::from_fn(|| budget.share().try_reserve(SHARE_BYTES)).collect()
+fn take_free_shares(budget: &Budget) -> Vec<Memory> {
+    std::iter::from_fn(|| Share::of(budget).try_reserve(SHARE_BYTES)).collect()
 }
 
 #[test]
 fn a_connection_neither_holds_nor_queues_for_more_than_its_share() {
     let budget = Budget::new(MEMORY_BYTES);
-    let share = budget.share();
+    let share = Share::of(&budget);
     assert!(share.try_reserve(2 * SHARE_BYTES).is_none());
     let _held = share.reserve(2 * MEMORY_BYTES).now_or_never().unwrap();
     let mut waiting = Box::pin(share.reserve(MEMORY_BYTES));
@@ -84,7 +84,7 @@ async fn a_client_that_stops_reading_loses_its_stream_when_others_need_its_memor
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
 
-    let (_held, share) = (take_free_shares(budget), budget.share());
+    let (_held, share) = (take_free_shares(budget), Share::of(budget));
     tokio::time::timeout(Duration::from_secs(60), share.reserve(SHARE_BYTES))
         .await
         .unwrap();

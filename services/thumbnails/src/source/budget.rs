@@ -1,89 +1,55 @@
 //! The memory budget for sources. A source holds its reservation while it is downloaded, queued and processed.
 
-use std::sync::Arc;
-
 use bytes::{Bytes, BytesMut};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use limits::{Budget, Reservation};
 
 use super::SourceError;
-
-/// Memory is reserved in units of this many bytes.
-const UNIT: usize = 64 << 10;
 
 /// A memory budget. A source that does not fit is rejected, because partial downloads that wait for each other would deadlock.
 /// It can start again with [`MemoryBudget::set_aside`].
 #[derive(Clone)]
-pub struct MemoryBudget {
-    free: Arc<Semaphore>,
-    units_max: usize,
-}
+pub struct MemoryBudget(Budget);
 
 impl MemoryBudget {
     pub fn new(bytes_max: u64) -> MemoryBudget {
-        let units_max = (bytes_max as usize / UNIT).clamp(1, u32::MAX as usize);
-        MemoryBudget {
-            free: Arc::new(Semaphore::new(units_max)),
-            units_max,
-        }
-    }
-
-    fn take(&self, units: usize) -> Result<OwnedSemaphorePermit, SourceError> {
-        let taken = self.free.clone().try_acquire_many_owned(units as u32);
-        taken.map_err(|_| SourceError::Busy)
+        MemoryBudget(Budget::new(bytes_max as usize))
     }
 
     /// Reserves memory for `bytes`, and returns a handle that releases it when dropped.
     pub fn reserve(&self, bytes: Bytes) -> Result<Bytes, SourceError> {
-        let permit = self.take(self.units(bytes.len()))?;
-        Ok(Bytes::from_owner(Reserved { bytes, _permit: permit }))
+        Ok(self.take(bytes.len())?.attach(bytes))
     }
 
     /// Returns true if no memory is free. That is always so while a download waits for some.
     pub fn is_exhausted(&self) -> bool {
-        self.free.available_permits() == 0
+        self.0.is_exhausted()
     }
 
     /// Waits for all the memory that one download of up to `bytes_max` can need, both compressed and decompressed.
     pub async fn set_aside(&self, bytes_max: u64) -> SetAside {
-        let units = self.units((bytes_max as usize).saturating_mul(2));
-        let permit = self.free.clone().acquire_many_owned(units as u32).await;
+        let reservation = self.0.reserve((bytes_max as usize).saturating_mul(2)).await;
         SetAside {
-            budget: MemoryBudget::new((units * UNIT) as u64),
-            permit: permit.expect("the semaphore is never closed"),
+            budget: MemoryBudget::new(reservation.amount() as u64),
+            reservation,
         }
     }
 
-    /// Returns the units needed for `len` bytes. A source larger than the budget takes all of it.
-    fn units(&self, len: usize) -> usize {
-        len.div_ceil(UNIT).min(self.units_max)
+    fn take(&self, bytes: usize) -> Result<Reservation, SourceError> {
+        self.0.try_reserve(bytes).ok_or(SourceError::Busy)
     }
 }
 
 /// The memory of one download.
 pub struct SetAside {
     pub budget: MemoryBudget,
-    permit: OwnedSemaphorePermit,
+    reservation: Reservation,
 }
 
 impl SetAside {
     /// Releases the memory that `bytes` does not need, and the rest when the result is dropped.
     pub fn shrink_to(mut self, bytes: Bytes) -> Bytes {
-        let permit = self
-            .permit
-            .split(self.budget.units(bytes.len()))
-            .expect("the budget has the size of the permit");
-        Bytes::from_owner(Reserved { bytes, _permit: permit })
-    }
-}
-
-struct Reserved<B> {
-    bytes: B,
-    _permit: OwnedSemaphorePermit,
-}
-
-impl<B: AsRef<[u8]>> AsRef<[u8]> for Reserved<B> {
-    fn as_ref(&self) -> &[u8] {
-        self.bytes.as_ref()
+        self.reservation.shrink_to(bytes.len());
+        self.reservation.attach(bytes)
     }
 }
 
@@ -92,7 +58,7 @@ pub struct DownloadBuffer {
     budget: MemoryBudget,
     bytes_max: u64,
     bytes: BytesMut,
-    permit: OwnedSemaphorePermit,
+    reservation: Reservation,
 }
 
 impl DownloadBuffer {
@@ -102,7 +68,7 @@ impl DownloadBuffer {
             budget: budget.clone(),
             bytes_max,
             bytes: BytesMut::with_capacity(expected.min(bytes_max) as usize),
-            permit: budget.take(0)?,
+            reservation: budget.take(0)?,
         })
     }
 
@@ -115,8 +81,9 @@ impl DownloadBuffer {
         if len as u64 > self.bytes_max {
             return Err(SourceError::TooLarge { max: self.bytes_max });
         }
-        let more = self.budget.units(len) - self.permit.num_permits();
-        self.permit.merge(self.budget.take(more)?);
+        if !self.budget.0.try_grow(&mut self.reservation, len) {
+            return Err(SourceError::Busy);
+        }
         self.bytes.extend_from_slice(piece);
         Ok(())
     }
@@ -132,16 +99,15 @@ impl DownloadBuffer {
     }
 
     pub fn finish(self) -> Bytes {
-        Bytes::from_owner(Reserved {
-            bytes: self.bytes,
-            _permit: self.permit,
-        })
+        self.reservation.attach(self.bytes)
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    const UNIT: usize = 64 << 10;
 
     #[test]
     fn sources_hold_their_reservation_until_dropped() {
