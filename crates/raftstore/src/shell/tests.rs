@@ -31,7 +31,9 @@ struct Net {
     slow: Arc<AtomicU64>,
     groups: slow::Groups,
     /// Replaces the usual length of a tick.
-    tick: Option<base::Span>,
+    tick: Option<base::TimeSpan>,
+    /// Replaces the usual election timeout.
+    election_ticks: Option<u32>,
     log: LogConfig,
 }
 
@@ -116,13 +118,13 @@ fn start_store(net: &Arc<Net>, dir: &Path, id: u64, regions: &[Region]) -> RaftS
     store::write_ident(&*engine, ClusterId(7), StoreId(id)).expect("ident");
     store::write_regions(&*engine, &*log, StoreId(id), regions).expect("regions");
     let config = Config {
-        tick: net.tick.unwrap_or(base::Span::millis(20)),
+        tick: net.tick.unwrap_or(base::TimeSpan::millis(20)),
         // A long timeout keeps a briefly stalled thread from deposing the leader that a test uses.
-        election_ticks: 50,
-        lease: base::Span::millis(160),
+        election_ticks: net.election_ticks.unwrap_or(50),
+        lease: base::TimeSpan::millis(160),
         log_entries_max: 50,
-        flush_interval: base::Span::millis(100),
-        hibernate_after: base::Span::millis(200),
+        flush_interval: base::TimeSpan::millis(100),
+        hibernate_after: base::TimeSpan::millis(200),
         // The first store has the threads of a small machine, and the others more.
         raft_threads: 3 * id as u32 - 2,
         apply_threads: 3 * id as u32 - 2,
@@ -162,6 +164,23 @@ impl Cluster {
     /// Starts `stores` stores, of which the first `members` have the regions' peers.
     fn new(stores: u64, members: u64) -> Cluster {
         Cluster::on(Net::default(), stores, members)
+    }
+
+    /// Starts three stores. The first leads both regions, and no election timeout passes, however long the machine stalls.
+    fn without_elections() -> Cluster {
+        let net = Net {
+            election_ticks: Some(1_000_000),
+            ..Net::default()
+        };
+        let cluster = Cluster::on(net, 3, 3);
+        let first = cluster.stores().remove(0);
+        for region in [RegionId(1), RegionId(2)] {
+            let _is_new = first.shared.peers.send(region, Event::Campaign);
+            must("the first store to lead", || first.led(region));
+        }
+        cluster.must_put("a", "1");
+        cluster.must_put("x", "1");
+        cluster
     }
 
     fn on(net: Net, stores: u64, members: u64) -> Cluster {

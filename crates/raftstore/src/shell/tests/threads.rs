@@ -117,25 +117,16 @@ fn raft_threads_apply_small_entries_and_apply_threads_large_ones() {
 /// Replicates one put under each of the leader's `faults`. The followers learn of a commit only if the leader steps their
 /// acknowledgements, and then sends a heartbeat.
 fn must_replicate_despite(faults: &[u64]) {
-    let (cluster, mut puts) = (Cluster::new(3, 3), 0_u32);
-    // An election, which a stalled machine can cause, would commit the entries too.
-    must("commits without an election", || {
-        let leader = small_leader(&cluster);
-        let term = || leader.led_in_term(RegionId(1)).map(|(_, term)| term);
-        let before = Some(term()?);
-        let is_replicated = faults.iter().all(|fault| {
-            puts += 1;
-            let key = format!("b{puts}");
-            cluster.net.slow.store(fault + 1, Ordering::Relaxed);
-            put(&cluster, &key, 1, Box::new(drop));
-            must("the followers to apply the entry", || {
-                ((cluster.holds(2, &key) && cluster.holds(3, &key)) || term() != before).then_some(())
-            });
-            term() == before
+    let cluster = Cluster::without_elections();
+    for fault in faults {
+        let key = format!("b{fault}");
+        cluster.net.slow.store(fault + 1, Ordering::Relaxed);
+        put(&cluster, &key, 1, Box::new(drop));
+        must("the followers to apply the entry", || {
+            (cluster.holds(2, &key) && cluster.holds(3, &key)).then_some(())
         });
-        cluster.net.slow.store(0, Ordering::Relaxed);
-        is_replicated.then_some(())
-    });
+    }
+    cluster.net.slow.store(0, Ordering::Relaxed);
 }
 
 #[test]
@@ -151,14 +142,14 @@ fn a_leader_replicates_while_its_engine_and_its_log_block() {
 
 #[test]
 fn a_leader_syncs_and_replicates_while_its_engine_write_blocks() {
-    let cluster = Cluster::new(3, 3);
-    let leader = small_leader(&cluster);
+    let cluster = Cluster::without_elections();
+    let leader = cluster.stores().remove(0);
     let last_index = || leader.raft_log().peek(RegionId(1)).map(|(_, last)| last);
     cluster.net.slow.store(slow::BLOCK_ENGINE + 1, Ordering::Relaxed);
     for key in ["b", "c", "d", "e"] {
         let before = must("the log's end", last_index);
+        put(&cluster, key, 1, Box::new(drop));
         must("the followers to apply the entry, and the leader to log it", || {
-            put(&cluster, key, 1, Box::new(drop));
             (cluster.holds(2, key) && cluster.holds(3, key) && last_index() > Some(before)).then_some(())
         });
     }
@@ -190,24 +181,15 @@ fn large_writes_are_appended_during_a_sync_and_acknowledged_after_the_next() {
 
 #[test]
 fn log_erasure_covers_entries_that_are_applied_but_not_written() {
-    let (cluster, region, mut puts) = (Cluster::new(3, 3), RegionId(1), 0_u32);
-    let (written, end) = must("a put that is applied without an election", || {
-        let leader = small_leader(&cluster);
-        let term = || leader.led_in_term(region).map(|(_, term)| term);
-        let before = Some(term()?);
-        puts += 1;
-        let key = format!("b{puts}");
-        cluster.net.slow.store(slow::BLOCK_WRITES + 1, Ordering::Relaxed);
-        put(&cluster, &key, 1, Box::new(drop));
-        let is_applied = must("the leader to apply the entry", || {
-            let is_applied = cluster.holds(1, &key);
-            (is_applied || term() != before).then_some(is_applied)
-        });
-        let (found, ends) = (leader.raft_log().peek(region), leader.log_ends());
-        cluster.net.slow.store(0, Ordering::Relaxed);
-        let (_, end) = ends.into_iter().find(|(of, _)| *of == region)?;
-        is_applied.then_some((found?.1, end))
-    });
+    let (cluster, region) = (Cluster::without_elections(), RegionId(1));
+    let leader = cluster.stores().remove(0);
+    cluster.net.slow.store(slow::BLOCK_WRITES + 1, Ordering::Relaxed);
+    put(&cluster, "b", 1, Box::new(drop));
+    must("the leader to apply the entry", || cluster.holds(1, "b").then_some(()));
+    let (found, ends) = (leader.raft_log().peek(region), leader.log_ends());
+    cluster.net.slow.store(0, Ordering::Relaxed);
+    let (_, written) = found.expect("the region has a log");
+    let (_, end) = ends.into_iter().find(|(of, _)| *of == region).expect("the region has an end");
     assert!(end > written, "the end is {end}, and the log was written up to {written}");
 }
 
@@ -216,7 +198,7 @@ fn log_erasure_covers_entries_that_are_applied_but_not_written() {
 fn no_write_waits_for_a_tick() {
     let cluster = Cluster {
         net: Arc::new(Net {
-            tick: Some(base::Span::secs(3600)),
+            tick: Some(base::TimeSpan::secs(3600)),
             ..Net::default()
         }),
         dir: tempfile::tempdir().expect("temp dir"),
