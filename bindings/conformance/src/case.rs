@@ -5,7 +5,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
-use base::Span;
+use base::TimeSpan;
 use serde::Deserialize;
 
 #[derive(Debug, Deserialize)]
@@ -43,7 +43,7 @@ pub struct Case {
     pub steps: Vec<Step>,
 }
 
-/// An operation, a wait for an earlier one, a fault, or a sleep. Exactly one of `do`, `await`, `fault` and `sleep` is set.
+/// An operation, a wait, a fault, or a sleep. Exactly one of `do`, `await`, `race`, `waiters`, `fault` and `sleep` is set.
 #[derive(Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case")]
 pub struct Step {
@@ -51,12 +51,17 @@ pub struct Step {
     pub r#do: Option<String>,
     /// Waits for an operation that was started with `start`.
     pub r#await: Option<String>,
+    /// Waits for the first of two started operations. From then on, `first` and `second` stand for their names, also as the names
+    /// of handles and savepoints.
+    pub race: Option<[String; 2]>,
+    /// Waits until this many lock requests for `key` are queued in the stores.
+    pub waiters: Option<usize>,
     /// Injects or heals a fault; see `Cluster::fault`.
     pub fault: Option<String>,
     /// Runs the operation in the background under this name.
     pub start: Option<String>,
     /// A pause, for the duration of a fault or to show that something does not happen.
-    pub sleep: Option<Span>,
+    pub sleep: Option<TimeSpan>,
     /// Cancels the operation of this name.
     pub call: Option<String>,
     /// The APIs that run this step, if not all of its case. Only TiKV's runs raw operations.
@@ -136,7 +141,7 @@ pub struct Step {
     /// Saves the returned number, outcome or token under this name.
     pub save: Option<String>,
     /// The timeout for the response.
-    pub within: Option<Span>,
+    pub within: Option<TimeSpan>,
     /// Repeats the operation until it meets the expectation or `within` expires. Use it to wait for background work.
     #[serde(default)]
     pub until: bool,
@@ -202,11 +207,13 @@ impl Step {
         let kinds = [
             self.r#do.is_some(),
             self.r#await.is_some(),
+            self.race.is_some(),
+            self.waiters.is_some(),
             self.fault.is_some(),
             self.sleep.is_some(),
         ];
         if kinds.iter().filter(|kind| **kind).count() != 1 {
-            bail!("expected one of do, await, fault, sleep in {self:?}");
+            bail!("expected one of do, await, race, waiters, fault, sleep in {self:?}");
         }
         if self.until && self.start.is_some() {
             bail!("a step cannot have both `start` and `until`: {self:?}");

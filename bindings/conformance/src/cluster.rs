@@ -6,7 +6,9 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail};
 use bytes::Bytes;
 use client::{Api, ClientOptions, Keyspace, RawClient, TxnClient};
+use proto::kvrpcpb::GetLockWaitInfoRequest;
 use proto::pdpb::Region;
+use proto::tikvpb::tikv_client::TikvClient;
 use tempfile::TempDir;
 use test_cluster::{Launch, Node, Part};
 use tokio::runtime::Runtime;
@@ -156,6 +158,25 @@ impl Cluster {
         self.wait_until("a transaction is half done", || {
             let died = crate::victim::die_in_commit(&self.txns, &self.endpoint, key, start_ts, is_committed);
             self.runtime.block_on(died).is_ok()
+        })
+    }
+
+    /// Waits until the stores have queued `count` lock requests for `key`.
+    pub fn wait_for_waiters(&self, key: &[u8], count: usize) -> Result<()> {
+        let waiters = async || {
+            let mut found = 0;
+            for node in &self.processes.nodes[1..] {
+                let mut store = TikvClient::connect(format!("http://{}", node.addr)).await?;
+                let waits = store
+                    .get_lock_wait_info(GetLockWaitInfoRequest::default())
+                    .await?
+                    .into_inner();
+                found += waits.entries.iter().filter(|entry| entry.key.ends_with(key)).count();
+            }
+            anyhow::Ok(found)
+        };
+        self.wait_until(&format!("{count} requests wait for a lock"), || {
+            self.runtime.block_on(waiters()).is_ok_and(|found| found >= count)
         })
     }
 

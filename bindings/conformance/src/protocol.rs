@@ -70,9 +70,8 @@
 //! `prefix`, and passes the tuple. Every `ttl_ms` goes to the API's one TTL argument. An error also has its code as `reason`.
 
 use std::collections::BTreeMap;
-use std::fmt::Write;
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result};
 
 /// A parsed request or response. `what` is the operation, `ok` or `error`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -164,11 +163,7 @@ pub fn list(text: &str) -> impl Iterator<Item = &str> {
 }
 
 pub fn hex(bytes: &[u8]) -> String {
-    let mut text = String::with_capacity(2 * bytes.len());
-    for byte in bytes {
-        write!(text, "{byte:02x}").expect("writing to a string cannot fail");
-    }
-    text
+    hex::encode(bytes)
 }
 
 /// Formats pairs as a comma-separated list of `key:value`.
@@ -181,13 +176,7 @@ pub fn hex_pairs<'a>(pairs: impl IntoIterator<Item = (&'a [u8], &'a [u8])>) -> S
 }
 
 pub fn unhex(text: &str) -> Result<Vec<u8>> {
-    ensure!(text.len().is_multiple_of(2), "`{text}` has half a byte");
-    let digits = text.as_bytes();
-    let digit = |digit: u8| match (digit as char).to_digit(16) {
-        Some(value) => Ok(value as u8),
-        None => bail!("`{text}` is not hexadecimal"),
-    };
-    digits.chunks(2).map(|two| Ok(digit(two[0])? << 4 | digit(two[1])?)).collect()
+    hex::decode(text).with_context(|| format!("`{text}` is not hexadecimal"))
 }
 
 #[cfg(test)]

@@ -40,9 +40,37 @@ struct Participant {
     saved: BTreeMap<String, u64>,
     tokens: BTreeMap<String, String>,
     started: BTreeMap<String, (u64, MonoTime)>,
+    /// The names in the latest `race`, in the order of their responses.
+    order: [String; 2],
     /// The checkpoint of each watch.
     checkpoints: BTreeMap<String, u64>,
     fault: Option<String>,
+}
+
+impl Participant {
+    /// Replaces `first` and `second` after a race.
+    fn resolve<'a>(&'a self, name: &'a str) -> &'a str {
+        let position = ["first", "second"].iter().position(|alias| *alias == name);
+        position
+            .map(|index| &*self.order[index])
+            .filter(|name| !name.is_empty())
+            .unwrap_or(name)
+    }
+
+    fn take_started(&mut self, name: &str) -> Result<(u64, MonoTime)> {
+        let name = self.resolve(name).to_owned();
+        self.started
+            .remove(&name)
+            .with_context(|| format!("`{name}` was not started"))
+    }
+
+    fn race(&mut self, names: &[String; 2], timeout: Duration) -> Result<(u64, MonoTime)> {
+        let id = |name: &String| Ok(self.started.get(name).with_context(|| format!("`{name}` was not started"))?.0);
+        let ids: Vec<u64> = names.iter().map(id).collect::<Result<_>>()?;
+        self.order = names.clone();
+        self.order.rotate_left(self.runner.first_of(&ids, timeout)?);
+        self.take_started("first")
+    }
 }
 
 /// Runs the suite and prints the results. Returns whether everything passed.
@@ -73,6 +101,7 @@ pub fn run(setup: &Setup) -> Result<bool> {
             saved: BTreeMap::new(),
             tokens: BTreeMap::new(),
             started: BTreeMap::new(),
+            order: Default::default(),
             checkpoints: BTreeMap::new(),
             fault: None,
         });
@@ -132,11 +161,19 @@ fn run_case(
         participant.saved.clear();
         participant.tokens.clear();
         participant.started.clear();
+        participant.order = Default::default();
         participant.fault = None;
     }
     for (number, step) in case.steps.iter().enumerate() {
         if let Some(fault) = &step.fault {
             inject_fault(setup, cluster, participants, fault, step).with_context(|| format!("step {number} of {}", case.name))?;
+        } else if let Some(count) = step.waiters {
+            for participant in participants.iter_mut().filter(|participant| participant.fault.is_none()) {
+                let key = participant.key(step.key.as_deref().context("`waiters` needs a key")?)?;
+                if let Err(error) = cluster.wait_for_waiters(&key, count) {
+                    participant.fault = Some(format!("step {number}: {error:#}"));
+                }
+            }
         } else if let Some(time) = step.sleep {
             std::thread::park_timeout(time.0);
         } else {
@@ -210,10 +247,10 @@ fn run_step(cluster: &Cluster, participants: &mut [Participant], step: &Step, nu
 /// Sends the step's operation. Returns the ID to wait for and the time when it was sent.
 fn begin(cluster: &Cluster, participant: &mut Participant, step: &Step) -> Result<(u64, MonoTime)> {
     if let Some(name) = &step.r#await {
-        return participant
-            .started
-            .remove(name)
-            .with_context(|| format!("`{name}` was not started"));
+        return participant.take_started(name);
+    }
+    if let Some(names) = &step.race {
+        return participant.race(names, step.timeout());
     }
     let line = line(cluster, participant, step)?;
     let at = MonoTime::now();
@@ -274,7 +311,7 @@ fn line(cluster: &Cluster, participant: &Participant, step: &Step) -> Result<Lin
         }
     };
     let key = |key: &String| participant.key(key).map(|key| hex(&key));
-    set("on", step.on.clone());
+    set("on", step.on.as_ref().map(|name| participant.resolve(name).to_owned()));
     set("as", step.r#as.clone());
     set("options", step.options.clone());
     set("read_from", step.read_from.clone());
@@ -312,7 +349,7 @@ fn line(cluster: &Cluster, participant: &Participant, step: &Step) -> Result<Lin
     let savepoint = step
         .savepoint
         .as_ref()
-        .map(|name| participant.number(name).map(|number| number.to_string()));
+        .map(|name| participant.number(participant.resolve(name)).map(|number| number.to_string()));
     set("savepoint", savepoint.transpose()?);
     if let Some(name) = &step.call {
         let (call, _) = participant

@@ -65,10 +65,20 @@ impl Runner {
 
     /// Waits for an operation's response, and returns it with its arrival time.
     pub fn answer(&mut self, id: u64, timeout: Duration) -> Result<(MonoTime, Line)> {
+        self.first_of(&[id], timeout)?;
+        Ok(self.early.remove(&id).expect("it has arrived"))
+    }
+
+    /// Waits until one of these operations has a response, and returns its index. [`Runner::answer`] then returns that response.
+    pub fn first_of(&mut self, ids: &[u64], timeout: Duration) -> Result<usize> {
         let deadline = MonoTime::now() + timeout;
         loop {
-            if let Some(answer) = self.early.remove(&id) {
-                return Ok(answer);
+            let arrivals = ids
+                .iter()
+                .enumerate()
+                .filter_map(|(index, id)| Some((self.early.get(id)?.0, index)));
+            if let Some((_, index)) = arrivals.min() {
+                return Ok(index);
             }
             let left = deadline.since(MonoTime::now());
             match self.answers.recv_timeout(left) {
