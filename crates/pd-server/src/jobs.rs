@@ -95,12 +95,9 @@ pub fn last_backup_time(jobs: &Jobs, clock: &ClockMap) -> Option<WallTime> {
 /// Returns the time of a standby's recovery point. Its timestamp is the source's, so `clock` does not apply to it.
 fn standby_time(job: &Job, clock: &ClockMap) -> WallTime {
     let checkpoint = StandbyCheckpoint::decode(job.checkpoint.clone()).unwrap_or_default();
-    let physical = WallTime(Ts(job.recoverable_ts).physical_ms());
-    match (checkpoint.source_time_ms, checkpoint.target_ts) {
-        // Release 0.3.0 records no time. The point is no later than either of its timestamps, but raw data has only one.
-        (0, 0) => physical,
-        (0, target_ts) => physical.min(clock.time_of(Ts(target_ts))),
-        (time_ms, _) => WallTime(time_ms),
+    match checkpoint.source_time_ms {
+        0 => crate::migrate::standby_time(job, &checkpoint, clock),
+        time_ms => WallTime(time_ms),
     }
 }
 

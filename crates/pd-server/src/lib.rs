@@ -12,6 +12,7 @@ pub mod health;
 pub mod http_api;
 pub mod jobs;
 pub mod leader_priority;
+mod migrate;
 pub mod offload;
 pub mod peers;
 pub mod restore;

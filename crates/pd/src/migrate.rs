@@ -6,4 +6,5 @@
 
 mod gc;
 mod log;
+mod role;
 mod state;

@@ -169,8 +169,7 @@ impl Entry {
                 cluster_id: named.unwrap_or(state.source_cluster_id),
                 endpoints: state.link.clone().unwrap_or_default().endpoints,
             },
-            // Release 0.5.0 records only that the fence is complete.
-            is_switching: role == Role::Fenced && (state.is_switching || job.snapshot_ts == 0),
+            is_switching: role == Role::Fenced && (state.is_switching || Entry::is_incomplete_old_fence(job)),
             state,
         })
     }

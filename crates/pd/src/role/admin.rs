@@ -61,11 +61,9 @@ impl Roles {
 
     /// Returns true if `entry` belongs to a standby of a whole cluster, or to its switchover.
     fn has_all_tenants(&self, entry: &Entry) -> bool {
-        // For that, release 0.5.0 stores a record for each kind of data, without a list of carried grants.
-        let is_unlimited = |entry: &&Entry| entry.extent == Extent::Cluster && entry.state.carried.is_none();
         match &entry.state.link {
             Some(link) => link.is_whole_cluster,
-            None => is_unlimited(&entry) && self.entries.iter().filter(is_unlimited).count() > 1,
+            None => entry.is_of_old_whole_standby(&self.entries),
         }
     }
 }

@@ -82,8 +82,7 @@ impl Entry {
         };
         let (mut message, mut action) = (self.to_string(), action.to_owned());
         message[..1].make_ascii_uppercase();
-        if self.role == Role::Fenced && !self.is_switching && self.state.link.is_none() {
-            // Release 0.5.0 does not record the end of a switchover.
+        if self.may_be_in_old_switchover() {
             action.push_str(" If that cluster is still a standby, first repeat `ferrite ctl standby switch-over` there.");
         }
         Reason { kind, message, action }

@@ -1,0 +1,23 @@
+//! The records of standbys and fences of releases up to 0.5.0, which have no link to the other cluster.
+
+use proto::ferrite_backup::Job;
+
+use crate::role::{Entry, Extent, Role};
+
+impl Entry {
+    /// Such a fence records only that it is complete, by its snapshot timestamp.
+    pub(crate) fn is_incomplete_old_fence(job: &Job) -> bool {
+        job.snapshot_ts == 0
+    }
+
+    /// Returns true for a complete fence that does not record whether its switchover has ended.
+    pub(crate) fn may_be_in_old_switchover(&self) -> bool {
+        self.role == Role::Fenced && !self.is_switching && self.state.link.is_none()
+    }
+
+    /// A standby of a whole cluster has a record for each kind of data among `all`, without a list of carried grants.
+    pub(crate) fn is_of_old_whole_standby(&self, all: &[Entry]) -> bool {
+        let is_unlimited = |entry: &&Entry| entry.extent == Extent::Cluster && entry.state.carried.is_none();
+        is_unlimited(&self) && all.iter().filter(is_unlimited).count() > 1
+    }
+}
