@@ -140,18 +140,6 @@ enum Chaos {
         #[arg(long)]
         dev: bool,
     },
-    /// Run fixed sequences of backups, restores, flashbacks, recoveries and promotions, with kills, against a model.
-    ///
-    /// Each command must succeed with a state that the manual allows, or fail and change nothing, or be completed by its
-    /// repetition. `cargo xtask recovery-sim` draws random sequences. See docs/internals/testing.md.
-    Recovery {
-        /// Run only these steps, such as `backup,delete-txn:keys=a,restore`. Repeat it to run several sequences at once.
-        #[arg(long, value_name = "STEPS")]
-        replay: Vec<String>,
-        /// Use the debug build.
-        #[arg(long)]
-        dev: bool,
-    },
     /// Upgrade a running cluster of each release to this checkout.
     ///
     /// From the previous release, the upgrade is rolling, and every node also goes back. A cluster of an older one must reject a
@@ -308,7 +296,6 @@ pub fn run(args: &Args) -> Result<bool> {
             let name = "failover::random_times_and_a_promoted_standby_have_the_exact_total";
             (name, *dev, vec![("FERRITE_CHAOS_FAILOVER_ROUNDS", *rounds)])
         }
-        Chaos::Recovery { dev, .. } => ("recovery::recovery", *dev, vec![("FERRITE_CHAOS_RECOVERY_LONG", 1)]),
         Chaos::Network { seconds, dev } => {
             let seconds = ("FERRITE_CHAOS_NETWORK_SECONDS", *seconds);
             ("network::network", *dev, vec![seconds])
@@ -336,11 +323,6 @@ pub fn run(args: &Args) -> Result<bool> {
         eprintln!("{mib} MiB are loaded first, which takes a while");
     }
     test.envs(variables.into_iter().map(|(variable, value)| (variable, value.to_string())));
-    if let Chaos::Recovery { replay, .. } = &args.chaos
-        && !replay.is_empty()
-    {
-        test.env("FERRITE_CHAOS_REPLAY", replay.join(" "));
-    }
     if matches!(args.chaos, Chaos::Everything { .. }) {
         test.env("FERRITE_CHAOS_GO_CLIENT", build_go_client()?);
     }

@@ -1,4 +1,4 @@
-//! The keyspace as the unit of recovery. `cargo xtask cluster recovery` combines these cases with grants and kills.
+//! The keyspace as the unit of recovery. `chaos::recovery` combines these cases with grants and kills.
 
 use client::{KeyRange, Mutation};
 use recovery::{Connections, Selection, breaks};

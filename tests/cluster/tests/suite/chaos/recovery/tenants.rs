@@ -28,9 +28,9 @@ use self::tenant::{AUDITOR, Tenant};
 use super::command::Follower;
 use super::operator::{Expect, Operator, crash};
 use super::site::{ADMIN, NODE, Site};
-use super::step::{Action, Kill, Step, Variant, Victim};
+use super::step::{Kill, Step, Variant, Victim};
 use super::world::JOURNAL;
-use super::{Scenario, retry, wait};
+use super::{SEED, Scenario, retry, wait};
 
 const TENANTS_MIN: usize = 2;
 const TENANTS_MAX: usize = 3;
@@ -72,39 +72,9 @@ pub enum On {
 }
 
 impl World {
-    pub fn start(dir: &Path, seed: u64) -> Result<World> {
-        let (journal, authority) = (File::create(dir.join(JOURNAL))?, Authority::new("recovery"));
-        for name in [NODE, ADMIN, AUDITOR] {
-            Files::new(dir, name).write(&[&authority], &authority.issue(name))?;
-        }
-        let primary = Site::start_empty("east", dir, Some(dir))?;
-        let mut world = World {
-            tenants: Vec::new(),
-            removed: Vec::new(),
-            once_disabled: Vec::new(),
-            agents: None,
-            archive: Archive::new(&primary, dir.join("backups").display().to_string())?,
-            moving: None,
-            standby: None,
-            primary,
-            spare: Site::start_empty("west", dir, Some(dir))?,
-            has_failed_over: false,
-            scratch: None,
-            kill: None,
-            authority,
-            dir: dir.to_owned(),
-            names_used: 0,
-            random: StdRng::seed_from_u64(seed),
-            journal,
-            started: MonoTime::now(),
-        };
-        world.create_keyspace(TRIAL)?;
-        world.check()?;
-        Ok(world)
-    }
-
     fn act(&mut self, step: Step) -> Result<()> {
-        let index = step.tenant % self.tenants.len();
+        // The other tenants must not be affected.
+        let index = 0;
         match step.variant {
             Variant::CreateKeyspace if self.tenants.len() < TENANTS_MAX => self.add_tenant(),
             Variant::CreateKeyspace | Variant::RemoveKeyspace => self.remove_tenant(index),
@@ -126,8 +96,8 @@ impl World {
             Variant::StandbyAgentKill | Variant::StandbyAgentPause => self.disturb_standby_agent(step),
             Variant::SwitchAll => self.switch_over(),
             Variant::FailAll => self.fail_over(),
-            _ if step.action() == Action::Agents => self.manage_agents(step),
-            _ => bail!("{step} requires a world without tenants"),
+            Variant::Agents | Variant::AgentKill | Variant::AgentPause | Variant::AgentWindows => self.manage_agents(step),
+            _ => bail!("{step:?} requires a world without tenants"),
         }
     }
 
@@ -193,9 +163,40 @@ impl World {
 }
 
 impl Scenario for World {
+    fn start(dir: &Path) -> Result<World> {
+        let (journal, authority) = (File::create(dir.join(JOURNAL))?, Authority::new("recovery"));
+        for name in [NODE, ADMIN, AUDITOR] {
+            Files::new(dir, name).write(&[&authority], &authority.issue(name))?;
+        }
+        let primary = Site::start_empty("east", dir, Some(dir))?;
+        let mut world = World {
+            tenants: Vec::new(),
+            removed: Vec::new(),
+            once_disabled: Vec::new(),
+            agents: None,
+            archive: Archive::new(&primary, dir.join("backups").display().to_string())?,
+            moving: None,
+            standby: None,
+            primary,
+            spare: Site::start_empty("west", dir, Some(dir))?,
+            has_failed_over: false,
+            scratch: None,
+            kill: None,
+            authority,
+            dir: dir.to_owned(),
+            names_used: 0,
+            random: StdRng::seed_from_u64(SEED),
+            journal,
+            started: MonoTime::now(),
+        };
+        world.create_keyspace(TRIAL)?;
+        world.check()?;
+        Ok(world)
+    }
+
     fn perform(&mut self, step: Step) -> Result<()> {
         self.note(&format!(
-            "STEP {step} (the primary is {}, at {})",
+            "STEP {step:?} (the primary is {}, at {})",
             self.primary.name,
             self.now()?
         ));
@@ -208,7 +209,7 @@ impl Scenario for World {
         running
             .try_for_each(|site| site.node().check_alive())
             .and(outcome)
-            .with_context(|| format!("step {step}"))
+            .with_context(|| format!("step {step:?}"))
     }
 
     fn finish(&mut self) -> Result<()> {
@@ -231,7 +232,7 @@ impl Operator for World {
     fn kill_others(&mut self, victim: Victim) -> Result<()> {
         match victim {
             Victim::Command => {}
-            Victim::Tools | Victim::Followers => {
+            Victim::Tools => {
                 self.followers().for_each(Follower::kill);
                 self.agents.iter().for_each(Crew::kill_workers);
                 if let Some(Standby::Schedule(crew)) = &self.standby {

@@ -28,10 +28,10 @@ use super::command::Follower;
 use super::mirror::Mirror;
 use super::operator::Operator;
 use super::site::Site;
-use super::step::{Action, Kill, Step, ZONES};
+use super::step::{Kill, Step, Variant, ZONES};
 use super::term::Term;
 use super::writer::Writer;
-use super::{KINDS, Scenario};
+use super::{KINDS, SEED, Scenario};
 use crate::chaos::model::Kind;
 use history::timeline::{View, Window};
 
@@ -57,21 +57,19 @@ pub struct World {
     spare: Site,
     /// The current step's kill, until it is done.
     kill: Option<Kill>,
-    previous: Option<Action>,
     dir: PathBuf,
     names_used: u64,
-    seed: u64,
     journal: File,
     started: MonoTime,
 }
 
-impl World {
-    pub fn start(dir: &Path, seed: u64) -> Result<World> {
+impl Scenario for World {
+    fn start(dir: &Path) -> Result<World> {
         let (journal, started) = (File::create(dir.join(JOURNAL))?, MonoTime::now());
         let (primary, spare) = (Site::start("east", dir)?, Site::start("west", dir)?);
         let term = Term::start(primary.clients.clone(), 0)?;
         let mut world = World {
-            writer: Writer::start(&term, seed),
+            writer: Writer::start(&term, SEED),
             mirrors: KINDS.map(Mirror::new),
             archives: vec![Archive::new(&term, &primary, dir, 0)?],
             standby: None,
@@ -79,10 +77,8 @@ impl World {
             primary,
             spare,
             kill: None,
-            previous: None,
             dir: dir.to_owned(),
             names_used: 0,
-            seed,
             journal,
             started,
         };
@@ -91,51 +87,35 @@ impl World {
         Ok(world)
     }
 
-    /// Returns the action that must come first, if `action` would have nothing to work on.
-    fn lacks(&self, action: Action) -> Option<Action> {
-        match action {
-            Action::Restore if self.backups.is_empty() => Some(Action::Backup),
-            Action::RestoreTime | Action::DamageBackups if self.latest_log().is_err() => Some(Action::Follow),
-            Action::Prune if self.latest_used_archive().is_err() => Some(Action::Backup),
-            Action::Promote if self.standby.is_none() && self.previous != Some(Action::Promote) => Some(Action::Standby),
-            _ => None,
-        }
-    }
-}
-
-impl Scenario for World {
     fn perform(&mut self, step: Step) -> Result<()> {
-        if let Some(action) = self.lacks(step.action()) {
-            self.perform(Step::plain(action))?;
-        }
         let now = self.term().now()?;
-        self.note(&format!("STEP {step} (the primary is {}, at {now})", self.primary.name));
+        self.note(&format!("STEP {step:?} (the primary is {}, at {now})", self.primary.name));
         self.kill = step.kill;
         let outcome = self.act(step).and_then(|()| self.check());
-        self.previous = Some(step.action());
         // A server that has exited explains any other error.
         let outcome = self.check_servers().and(outcome);
-        outcome.with_context(|| format!("step {step}"))
+        outcome.with_context(|| format!("step {step:?}"))
     }
 }
 
 impl World {
     fn act(&mut self, step: Step) -> Result<()> {
-        match step.action() {
-            Action::Backup => self.back_up(step),
-            Action::Follow => self.follow(step),
-            Action::Restore => self.restore_backup(step),
-            Action::RestoreTime => self.restore_time(step),
-            Action::Flashback => self.flash_back(step),
-            Action::DeleteRange => self.delete_range(step),
-            Action::Import => self.import(step),
-            Action::RecoverPd => self.recover_pd(step),
-            Action::RecoverRegions => self.recover_regions(step),
-            Action::DamageBackups => self.damage_backups(step),
-            Action::Prune => self.prune(step),
-            Action::Standby => self.manage_standby(step),
-            Action::Promote => self.promote(step),
-            _ => bail!("{step} requires a world with tenants"),
+        use Variant::*;
+        match step.variant {
+            BackupFull | BackupIncremental | BackupStandby => self.back_up(step),
+            Follow | FollowStop | FollowKill => self.follow(step),
+            Restore | RestoreAllowEmpty => self.restore_backup(step),
+            RestoreTs | RestoreClock | RestoreLatest => self.restore_time(step),
+            FlashbackTs | FlashbackClock => self.flash_back(step),
+            DeleteRaw | DeleteAtomic | DeleteTxn | DestroyTxn => self.delete_range(step),
+            ImportRaw | ImportTxn => self.import(step),
+            FoundPd | RecoverPd => self.recover_pd(step),
+            RecoverOnline | RecoverOffline => self.recover_regions(step),
+            LoseBackups | Remount | RollBack | MakeHole => self.damage_backups(step),
+            Prune | PruneLink => self.prune(step),
+            Standby | StandbyStop | StandbyKill | StandbyReverse | StandbyForget => self.manage_standby(step),
+            SwitchOver | FailOver => self.promote(step),
+            _ => bail!("{step:?} requires a world with tenants"),
         }
     }
 

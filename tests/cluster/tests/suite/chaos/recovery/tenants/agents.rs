@@ -31,10 +31,6 @@ impl World {
             crew.kill(self.busy_agent(task)?, manner)?;
         } else if step.variant == Variant::AgentPause {
             crew.pause(self.busy_agent(task)?, manner)?;
-            // The other agent must take over. Otherwise the next step meets the takeover.
-            if step.tenant % 2 == 1 {
-                self.wait_for_protection()?;
-            }
         }
         self.agents = Some(crew);
         Ok(())

@@ -29,8 +29,8 @@ const INDEX: &str = "ta";
 const TTL_MS: Range<u64> = 2_000..45_000;
 /// Each restart of PD moves the cluster's clock ahead by up to 3 s, and a standby writes raw keys with their remaining TTL.
 const SLACK_MS: u64 = 12_000;
-/// Doubled until a backup is faster.
-const CART_TTL_MS_MIN: u64 = 3_000;
+/// Only a backup that hangs takes this long.
+const CART_TTL_MS: u64 = 60_000;
 
 /// How a transactional key gets its expiry.
 #[derive(Clone, Copy, Debug)]
@@ -130,15 +130,10 @@ impl World {
             ["old", "new"].map(|name| format!("{prefix}{name}")),
             KINDS[step.back % KINDS.len()],
         );
-        let (carts, kill, mut ttl_ms) = (|| read(&term.clients, kind, &prefix), self.kill.take(), CART_TTL_MS_MIN);
-        let backup = loop {
-            put(&term, kind, &old, ttl_ms, &mut self.random)?;
-            let backup = self.back_up(Some(index))?;
-            if !carts()?.is_empty() {
-                break backup;
-            }
-            ttl_ms *= 2;
-        };
+        let (carts, kill) = (|| read(&term.clients, kind, &prefix), self.kill.take());
+        put(&term, kind, &old, CART_TTL_MS, &mut self.random)?;
+        let backup = self.back_up(Some(index))?;
+        ensure!(!carts()?.is_empty(), "the backup has taken more than {CART_TTL_MS} ms");
         retry("the cart expires", || {
             carts()?.is_empty().then_some(()).context("it is readable")
         })?;

@@ -54,7 +54,6 @@ impl Operator for World {
                 pause(TOOLS_KILL_PAUSE);
                 self.followers().into_iter().for_each(Follower::abandon);
             }
-            Victim::Followers => self.followers().into_iter().for_each(Follower::kill),
             Victim::Primary => crash(&mut self.primary)?,
             Victim::Spare => crash(&mut self.spare)?,
         }

@@ -14,6 +14,7 @@ use super::execute::{Expect, On, Operator, timestamp};
 use super::log::STOPS_MAX;
 use super::{WRITES_PER_STEP, World};
 use crate::chaos::model::Kind;
+use crate::chaos::recovery::SEED;
 use crate::chaos::recovery::command::Follower;
 use crate::chaos::recovery::site::{Site, Values};
 use crate::chaos::recovery::step::{Step, Variant};
@@ -177,7 +178,7 @@ impl World {
         let archive = Archive::new(&term, &self.primary, &self.dir, self.archives.len())?;
         self.archives.push(archive);
         self.on_break("", change.window);
-        self.writer = Writer::start(&term, self.seed + self.archives.len() as u64);
+        self.writer = Writer::start(&term, SEED + self.archives.len() as u64);
         for mirror in &mut self.mirrors {
             mirror.on_promotion(promoted_after);
         }
