@@ -6,8 +6,6 @@ use anyhow::{Context, Result, ensure};
 use base::MonoTime;
 use client::{ClientOptions, TxnClient, TxnOptions};
 use test_cluster::Cluster;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
 
 use super::{Args, KEYS, VALUE, WARM_UP};
 use crate::report::{Goal, Table};
@@ -58,38 +56,36 @@ pub async fn compare(args: &Args, cluster: &Cluster, entry: &str) -> Result<()> 
 /// Returns the number of gets that all callers complete in `duration`.
 async fn load(args: &Args, route: &Route, duration: Duration) -> Result<usize> {
     let end = MonoTime::now() + duration;
-    let callers = (0..args.callers).map(|_| tokio::spawn(call(route.clone(), end)));
+    let callers = (0..args.callers).map(|_| match route.clone() {
+        Route::Grpc(client) => tokio::spawn(get_over_grpc(client, end)),
+        Route::Http(entry) => tokio::task::spawn_blocking(move || get_over_http(&entry, end)),
+    });
     futures::future::try_join_all(callers).await?.into_iter().sum()
 }
 
-async fn call(route: Route, end: MonoTime) -> Result<usize> {
-    let (mut gets, mut connection) = (0, None);
+async fn get_over_grpc(client: TxnClient, end: MonoTime) -> Result<usize> {
+    let mut gets = 0;
     while MonoTime::now() < end {
-        let key = (gets % KEYS).to_string();
-        match (&route, &mut connection) {
-            (Route::Grpc(client), _) => drop(client.get_entry(key).await?.context("a key is missing")?),
-            (Route::Http(_), Some(open)) => get(open, &key).await?,
-            (Route::Http(entry), closed) => get(closed.insert(TcpStream::connect(entry).await?), &key).await?,
-        }
+        client
+            .get_entry((gets % KEYS).to_string())
+            .await?
+            .context("a key is missing")?;
         gets += 1;
     }
     Ok(gets)
 }
 
-/// An HTTP library would take CPU time from the servers on the same machine.
-async fn get(connection: &mut TcpStream, key: &str) -> Result<()> {
-    let body = format!(r#"{{"key":"{key}"}}"#);
-    let head = "POST /kv/v1/get HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json";
-    let request = format!("{head}\r\nContent-Length: {}\r\n\r\n{body}", body.len());
-    connection.write_all(request.as_bytes()).await?;
-    let mut response = Vec::with_capacity(1024);
-    while !response.ends_with(b"}\n") {
-        ensure!(
-            connection.read_buf(&mut response).await? > 0,
-            "the entry port closed the connection"
-        );
+fn get_over_http(entry: &str, end: MonoTime) -> Result<usize> {
+    let agent = ureq::Agent::config_builder().proxy(None).build().new_agent();
+    let (url, mut gets) = (format!("http://{entry}/kv/v1/get"), 0);
+    while MonoTime::now() < end {
+        let request = agent.post(&url).content_type("application/json");
+        let body = request
+            .send(format!(r#"{{"key":"{}"}}"#, gets % KEYS))?
+            .body_mut()
+            .read_to_string()?;
+        ensure!(!body.ends_with("null}\n"), "a get returned {body}");
+        gets += 1;
     }
-    let has_entry = response.starts_with(b"HTTP/1.1 200") && !response.ends_with(b"null}\n");
-    ensure!(has_entry, "a get returned {}", response.escape_ascii());
-    Ok(())
+    Ok(gets)
 }

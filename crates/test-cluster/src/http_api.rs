@@ -1,13 +1,13 @@
-//! A blocking client of an entry port's HTTP API. It uses HTTP/1.0, so each response ends with its connection and has no chunks.
+//! A blocking client of an entry port's HTTP API.
 
-use std::io::{BufRead as _, BufReader, Read};
+use std::io::{BufRead as _, BufReader};
 use std::net::SocketAddr;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use serde_json::{Value, json};
 
-use crate::{TIMEOUT, http, must};
+use crate::{Request, TIMEOUT, must};
 
 #[derive(Clone)]
 pub struct HttpApi {
@@ -21,7 +21,7 @@ pub struct HttpApi {
 /// A response whose head has been read.
 pub struct HttpResponse {
     pub status: u16,
-    body: BufReader<Box<dyn Read + Send>>,
+    body: BufReader<ureq::BodyReader<'static>>,
 }
 
 impl HttpApi {
@@ -34,24 +34,21 @@ impl HttpApi {
         }
     }
 
-    /// Each of the further `headers` must end with CRLF.
-    pub fn send(&self, operation: &str, headers: &str, body: &Value) -> Result<HttpResponse> {
+    pub fn send(&self, operation: &str, headers: &[(&str, &str)], body: &Value) -> Result<HttpResponse> {
         let keyspace = self.keyspace.map(|name| format!("&keyspace={name}")).unwrap_or_default();
-        let (timeout_ms, body) = (self.timeout.as_millis(), body.to_string());
-        let request = format!(
-            "POST /kv/v1/{operation}?timeout_ms={timeout_ms}{keyspace} HTTP/1.0\r\n\
-             {headers}Content-Type: application/json\r\nContent-Length: {}\r\n\r\n{body}",
-            body.len()
-        );
-        let (mut body, mut head) = (BufReader::new(http::send(self.entry, &self.tls, &request)?), String::new());
-        while body.read_line(&mut head)? > "\r\n".len() {}
-        let status = head.split(' ').nth(1).context("no response")?.parse()?;
-        Ok(HttpResponse { status, body })
+        let path = format!("/kv/v1/{operation}?timeout_ms={}{keyspace}", self.timeout.as_millis());
+        let request = Request::new("POST", self.entry, &path).tls(&self.tls);
+        let request = request.headers(&[("Content-Type", "application/json")]).headers(headers);
+        let response = request.open(body.to_string().as_bytes())?;
+        Ok(HttpResponse {
+            status: response.status().as_u16(),
+            body: BufReader::new(response.into_body().into_reader()),
+        })
     }
 
     /// Returns the body of the response, which may be an error.
     pub fn call(&self, operation: &str, body: &Value) -> Result<Value> {
-        self.send(operation, "", body)?.json()
+        self.send(operation, &[], body)?.json()
     }
 
     #[track_caller]

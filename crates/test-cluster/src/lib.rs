@@ -23,7 +23,7 @@ use std::time::Duration;
 pub use agent::Agent;
 pub use cluster::{Cluster, rows};
 pub use ctl::Ctl;
-pub use http::get;
+pub use http::{Request, Response, get};
 pub use http_api::{HttpApi, HttpResponse};
 pub use launch::{Host, Launch, Part, binary, ferrite, free_ports, is_optimized, releases};
 pub use node::Node;

@@ -234,7 +234,7 @@ impl Node {
     pub fn page(&self, path: &str) -> Result<String> {
         let response = get(self.status, path, &tls_flags(&self.line));
         let (code, body) = response.with_context(|| format!("GET {path}: the status port of {} does not respond", self.name))?;
-        ensure!(code == "200", "GET {path}: {} returned {code}: {body}", self.name);
+        ensure!(code == 200, "GET {path}: {} returned {code}: {body}", self.name);
         Ok(body)
     }
 

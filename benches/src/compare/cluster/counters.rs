@@ -86,7 +86,7 @@ impl Cluster {
         for node in self.nodes() {
             let response = test_cluster::get(node.status, "/metrics", &tls);
             let (code, page) = response.with_context(|| format!("the status port {} does not respond", node.status))?;
-            ensure!(code == "200", "GET /metrics: {} returned {code}: {page}", node.status);
+            ensure!(code == 200, "GET /metrics: {} returned {code}: {page}", node.status);
             pages += &page;
         }
         Ok(Metrics(pages))

@@ -61,12 +61,12 @@ fn pages_and_batches_read_one_snapshot() {
     assert_eq!(api.must("apply", add(i64::MAX))["counters"], json!([i64::MAX.to_string()]));
     api.must_fail("apply", add(1), "refused");
     for (header, status) in [
-        ("Origin: null", 403),
-        ("Host: rebound.example", 403),
-        ("Content-Type: text/plain", 415),
+        (("Origin", "null"), 403),
+        (("Host", "rebound.example"), 403),
+        (("Content-Type", "text/plain"), 415),
     ] {
-        let response = api.send("delete", &format!("{header}\r\n"), &json!({"key": "n"}));
-        assert_eq!(response.expect("a response").status, status, "{header}");
+        let response = api.send("delete", &[header], &json!({"key": "n"}));
+        assert_eq!(response.expect("a response").status, status, "{header:?}");
     }
     api.must("apply", json!({"checks": [{"key": "n", "exists": true}]}));
     assert!(!cluster.nodes[0].log().contains("/kv/"), "requests for data are not logged");
@@ -235,7 +235,7 @@ fn a_watch_resumes_passes_a_large_transaction_and_ends_at_a_shutdown() {
     let request = json!({"prefix": "k/", "snapshot": true});
     let keyspace = Some("DEFAULT");
     HttpApi { keyspace, ..api.clone() }.must_fail("watch", request.clone(), "invalid");
-    let mut watch = api.send("watch", "", &request).expect("watch");
+    let mut watch = api.send("watch", &[], &request).expect("watch");
     let initial = watch.next_event().expect("the snapshot");
     assert_eq!(
         (&initial["snapshot"], &initial["changes"][0]["value"]),
@@ -250,8 +250,8 @@ fn a_watch_resumes_passes_a_large_transaction_and_ends_at_a_shutdown() {
     let page = api.must("scan", json!({}));
     assert_eq!(page["next"]["start"], "k/31\0", "a page ends at 1 MiB");
 
-    let id = format!("Last-Event-ID: {}\r\n", whole["checkpoint"].as_str().expect("text"));
-    let mut resumed = api.send("watch", &id, &request).expect("watch");
+    let id = ("Last-Event-ID", whole["checkpoint"].as_str().expect("text"));
+    let mut resumed = api.send("watch", &[id], &request).expect("watch");
     for watch in [&mut watch, &mut resumed] {
         assert_eq!(keys_of(&watch.next_event().expect("the put")["changes"]), ["k/40"]);
     }

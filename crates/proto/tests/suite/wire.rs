@@ -9,7 +9,7 @@ use proto::{coprocessor, errorpb, kvrpcpb, metapb, pdpb, tikvpb};
 
 /// Encodes to exactly the golden bytes and decodes from them.
 fn check<M: Message + Default + PartialEq + std::fmt::Debug>(message: M, golden: &str) {
-    let encoded: String = message.encode_to_vec().iter().map(|byte| format!("{byte:02x}")).collect();
+    let encoded = hex::encode(message.encode_to_vec());
     assert_eq!(encoded, golden, "{message:?}");
     assert_eq!(M::decode(message.encode_to_vec().as_slice()).expect("just encoded"), message);
 }

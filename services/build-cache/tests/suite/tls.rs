@@ -2,12 +2,11 @@
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
-use std::sync::Arc;
+use std::path::Path;
 
 use blob_store::Key;
+use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
-use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
 use tls::authority::{Authority, Files, Issued};
 
 use crate::common;
@@ -17,33 +16,22 @@ fn der(pem: &str) -> CertificateDer<'static> {
     CertificateDer::from_pem_slice(pem.as_bytes()).expect("a certificate")
 }
 
-/// Sends one request and returns its status, or `None` if the server closes the connection.
-fn call(addr: &str, roots: &CertificateDer<'static>, client: Option<&Issued>, method: &str, path: &str) -> Option<u16> {
-    let mut store = RootCertStore::empty();
-    store.add(roots.clone()).expect("an authority");
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let builder = ClientConfig::builder_with_provider(provider)
-        .with_safe_default_protocol_versions()
-        .expect("versions")
-        .with_root_certificates(store);
-    let config = match client {
-        None => builder.with_no_client_auth(),
-        Some(client) => {
-            let key = PrivateKeyDer::from_pem_slice(client.key.as_bytes()).expect("a key");
-            builder
-                .with_client_auth_cert(vec![der(&client.certificate)], key)
-                .expect("a pair")
-        }
-    };
-    let name = ServerName::try_from("localhost").expect("a name");
-    let connection = ClientConnection::new(Arc::new(config), name).expect("begins");
-    let mut io = StreamOwned::new(connection, TcpStream::connect(addr).expect("connects"));
-    let head = format!("{method} {path} HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\ncontent-length: 1\r\n\r\nx");
-    io.write_all(head.as_bytes()).ok()?;
-    let mut response = Vec::new();
-    // Some peers close without `close_notify`.
-    let _end = io.read_to_end(&mut response);
-    String::from_utf8_lossy(&response).split(' ').nth(1)?.parse().ok()
+/// Sends one request and returns its status, or `None` if the server closes the connection. The client's files go into `dir`.
+fn call(addr: &str, dir: &Path, trusted: &Authority, client: Option<&Issued>, method: &str, path: &str) -> Option<u16> {
+    let mut files = vec![("--ca-path", trusted.pem())];
+    files.extend(client.into_iter().flat_map(|client| {
+        [
+            ("--cert-path", client.certificate.clone()),
+            ("--key-path", client.key.clone()),
+        ]
+    }));
+    let flags = files.into_iter().flat_map(|(flag, pem)| {
+        let file = dir.join(flag);
+        std::fs::write(&file, pem).expect("writes");
+        [flag.to_owned(), file.display().to_string()]
+    });
+    let request = test_cluster::Request::new(method, addr, path).tls(&Vec::from_iter(flags));
+    Some(request.send("x").ok()?.status)
 }
 
 #[test]
@@ -56,7 +44,6 @@ fn client_certificate_identifies_the_user() {
     files.write(&[&clients], &servers.issue("server")).expect("writes");
     let Files { ca, cert, key } = files;
     let fingerprint = Key::sha256(&der(&ci.certificate));
-    let roots = der(&servers.pem());
 
     for is_required in [false, true] {
         let text = format!(
@@ -66,7 +53,7 @@ fn client_certificate_identifies_the_user() {
         );
         let data = dir.path().join(format!("data-{is_required}"));
         let server = start_with(&data, &text);
-        let call = |client, method, path| call(&server.addr, &roots, client, method, path);
+        let call = |client, method, path| call(&server.addr, dir.path(), &servers, client, method, path);
         // The fingerprint identifies the user, who may write only to its instances.
         assert_eq!(call(Some(&ci), "PUT", "/ci/dav/a"), Some(201));
         assert_eq!(call(Some(&ci), "PUT", "/release/dav/a"), Some(403));

@@ -311,14 +311,10 @@ fn format_value(value: &Value) -> String {
     }
 }
 
-/// Returns the raw response to an HTTP `GET`.
+/// Returns the status code and the body of the response to an HTTP `GET`, each on its own line.
 pub fn http(addr: &str, path: &str) -> String {
-    let mut io = TcpStream::connect(addr).expect("connects");
-    io.write_all(format!("GET {path} HTTP/1.1\r\nhost: {addr}\r\nconnection: close\r\n\r\n").as_bytes())
-        .expect("sends");
-    let mut text = String::new();
-    io.read_to_string(&mut text).expect("reads");
-    text
+    let response = test_cluster::Request::new("GET", addr, path).send("").expect("a response");
+    format!("{}\n{}", response.status, response.text())
 }
 
 /// Sends inline commands to a Unix socket, and returns all raw replies.

@@ -128,7 +128,7 @@ fn activity_appears_in_hotkeys_slowlog_and_metrics() {
     assert_eq!((of_server("healthy"), of_server("errors_total")), (1.0, 1.0));
     // Every request except the blocking one has a latency.
     assert!(of_server("seconds_count") > 4000.0 && of_server("seconds_sum") > 0.0);
-    assert!(http(&proxy.addrs[1], "/healthz").contains("200 OK"));
+    assert!(http(&proxy.addrs[1], "/healthz").starts_with("200"));
     let mut other = proxy.client();
     let id = client.ask("CLIENT ID");
     assert_eq!(other.ask(&format!("CLIENT KILL ID {id}")), "1");

@@ -1,10 +1,10 @@
 //! Test helpers: a server process, a minimal HTTP client, and sample images.
 
 use std::collections::BTreeMap;
-use std::io::{BufRead, BufReader, Read, Write};
-use std::net::TcpStream;
+use std::io::{BufRead, BufReader, Write};
 use std::path::Path;
 use std::process::{Child, ChildStdout, Command, Stdio};
+use std::time::Duration;
 
 use thumbnails::codec::{Meta, jpeg, png};
 use thumbnails::picture::{Picture, Samples};
@@ -145,26 +145,10 @@ impl Server {
 
 /// Sends one request on a new connection.
 pub fn call(addr: &str, method: &str, path: &str, headers: &[(&str, &str)]) -> Response {
-    let mut io = TcpStream::connect(addr).expect("connects");
-    let mut head = format!("{method} {path} HTTP/1.1\r\nconnection: close\r\n");
-    if headers.iter().all(|(name, _)| *name != "host") {
-        head += &format!("host: {addr}\r\n");
-    }
-    headers
-        .iter()
-        .for_each(|(name, value)| head += &format!("{name}: {value}\r\n"));
-    io.write_all(format!("{head}\r\n").as_bytes()).expect("sends");
-    let mut raw = Vec::new();
-    io.read_to_end(&mut raw).expect("a response");
-    let end = raw.windows(4).position(|four| four == b"\r\n\r\n").expect("a head");
-    let text = String::from_utf8_lossy(&raw[..end]).into_owned();
-    let status = text.split(' ').nth(1).and_then(|code| code.parse().ok()).expect("a status");
-    let fields = text.lines().skip(1).filter_map(|line| line.split_once(": "));
-    Response {
-        status,
-        headers: fields.map(|(name, value)| (name.to_lowercase(), value.to_owned())).collect(),
-        body: raw[end + 4..].to_vec(),
-    }
+    let request = test_cluster::Request::new(method, addr, path).headers(headers);
+    let test_cluster::Response { status, headers, body } =
+        request.timeout(Duration::from_secs(300)).send("").expect("a response");
+    Response { status, headers, body }
 }
 
 /// Returns an image with four quadrants: red and green at the top, blue and white at the bottom.

@@ -20,8 +20,7 @@ mod throwaway;
 mod tls;
 
 use std::fs::File;
-use std::io::{Read, Write};
-use std::net::TcpStream;
+use std::io::Read;
 use std::path::Path;
 use std::process::{Command, ExitStatus, Output, Stdio};
 use std::time::Duration;
@@ -167,28 +166,11 @@ fn must<T>(what: &str, ask: impl FnMut() -> Option<T>) -> T {
 
 /// Sends `GET url`, and returns the status code and body.
 fn get(url: &str) -> (u16, String) {
-    http("GET", url, "", "")
+    http("GET", url, &[], "")
 }
 
-/// Each of `headers` ends with a line break.
-fn http(method: &str, url: &str, headers: &str, body: &str) -> (u16, String) {
-    let rest = url.strip_prefix("http://").expect("an http URL");
-    let (host, path) = rest.split_once('/').unwrap_or((rest, ""));
-    let mut socket = TcpStream::connect(host).expect("the port answers");
-    socket.set_read_timeout(Some(TIMEOUT)).expect("a timeout can be set");
-    let headers = format!(
-        "{headers}Host: {host}\r\nConnection: close\r\nContent-Length: {}\r\n",
-        body.len()
-    );
-    write!(socket, "{method} /{path} HTTP/1.1\r\n{headers}\r\n{body}").expect("the request is sent");
-    let mut answer = Vec::new();
-    socket.read_to_end(&mut answer).expect("the answer ends");
-    let answer = String::from_utf8_lossy(&answer).into_owned();
-    let (head, body) = answer.split_once("\r\n\r\n").expect("an answer has a head");
-    let code = head
-        .split(' ')
-        .nth(1)
-        .and_then(|code| code.parse().ok())
-        .expect("an answer has a status code");
-    (code, body.to_owned())
+fn http(method: &str, url: &str, headers: &[(&str, &str)], body: &str) -> (u16, String) {
+    let request = test_cluster::Request::new(method, url.strip_prefix("http://").expect("an http URL"), "");
+    let response = request.headers(headers).send(body).expect("a response");
+    (response.status, response.text())
 }

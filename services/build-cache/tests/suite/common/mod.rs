@@ -2,8 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fs::File;
-use std::io::{BufRead, BufReader, Read, Write};
-use std::net::TcpStream;
+use std::io::{BufRead, BufReader};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
@@ -86,38 +85,15 @@ pub fn wait_until(what: &str, holds: impl FnMut() -> bool) {
 pub type Response = (u16, BTreeMap<String, String>, Vec<u8>);
 
 /// Sends one request on a new connection. Fails if the server disconnects.
-pub fn try_call(addr: &str, method: &str, path: &str, headers: &[(&str, &str)], body: &[u8]) -> std::io::Result<Response> {
-    let mut io = TcpStream::connect(addr)?;
-    let mut head = format!("{method} {path} HTTP/1.1\r\nconnection: close\r\n");
-    if headers.iter().all(|(name, _)| *name != "host") {
-        head += &format!("host: {addr}\r\n");
-    }
-    if !body.is_empty() || !matches!(method, "GET" | "HEAD") {
-        head += &format!("content-length: {}\r\n", body.len());
-    }
-    headers
-        .iter()
-        .for_each(|(name, value)| head += &format!("{name}: {value}\r\n"));
-    io.write_all(format!("{head}\r\n").as_bytes())?;
-    io.write_all(body)?;
-    let mut raw = Vec::new();
-    io.read_to_end(&mut raw)?;
-    let broken = || std::io::Error::other("the answer broke off");
-    let end = raw.windows(4).position(|four| four == b"\r\n\r\n").ok_or_else(broken)?;
-    let text = String::from_utf8_lossy(&raw[..end]).into_owned();
-    let status = text.split(' ').nth(1).and_then(|code| code.parse().ok()).ok_or_else(broken)?;
-    let fields = text.lines().skip(1).filter_map(|line| line.split_once(": "));
-    let fields: BTreeMap<String, String> = fields.map(|(name, value)| (name.to_lowercase(), value.to_owned())).collect();
-    let body = raw[end + 4..].to_vec();
-    match fields.get("content-length").and_then(|len| len.parse::<usize>().ok()) {
-        Some(len) if method != "HEAD" && body.len() != len => Err(broken()),
-        _ => Ok((status, fields, body)),
-    }
+pub fn try_call(addr: &str, method: &str, path: &str, headers: &[(&str, &str)], body: &[u8]) -> anyhow::Result<Response> {
+    let request = test_cluster::Request::new(method, addr, path).headers(headers);
+    let response = request.timeout(TIMEOUT).send(body)?;
+    Ok((response.status, response.headers, response.body))
 }
 
 impl Server {
     pub fn call(&self, method: &str, path: &str, headers: &[(&str, &str)], body: &[u8]) -> Response {
-        try_call(&self.addr, method, path, headers, body).unwrap_or_else(|error| panic!("{method} {path}: {error}"))
+        try_call(&self.addr, method, path, headers, body).unwrap_or_else(|error| panic!("{method} {path}: {error:#}"))
     }
 
     pub fn status(&self, method: &str, path: &str, body: &[u8]) -> u16 {

@@ -178,7 +178,7 @@ fn a_proxy_that_starts_during_an_outage_does_not_serve_a_pool_with_raw_records()
     let admin = proxy.addrs.last().expect("has an address");
     eventually("the proxy is not ready, and logs why", || {
         let page = http(admin, "/readyz");
-        page.starts_with("HTTP/1.1 503") && page.contains(ADVICE) && proxy.log().contains(ADVICE)
+        page.starts_with("503") && page.contains(ADVICE) && proxy.log().contains(ADVICE)
     });
     let file = site.file(&rig::pool(&site.pd, ""));
     assert_eq!(migrate(&file, "redis", &[]), (0, "converted 1 keys\n".into()));

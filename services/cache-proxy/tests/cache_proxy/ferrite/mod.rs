@@ -69,7 +69,7 @@ fn a_proxy_that_loses_its_cluster_logs_that_and_is_not_ready() {
     let proxies = rig::LAYOUTS.map(|layout| rig::proxy(cluster.pd(), &format!("timeout-request = \"1s\"\n{layout}")));
     let answers = |path: &str, status: &str| {
         let mut admins = proxies.iter().filter_map(|proxy| proxy.addrs.last());
-        admins.all(|admin| http(admin, path).starts_with(&format!("HTTP/1.1 {status}")))
+        admins.all(|admin| http(admin, path).starts_with(status))
     };
     eventually("the proxies are ready", || answers("/readyz", "200"));
     cluster.kill();

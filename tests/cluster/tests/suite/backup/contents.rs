@@ -1,7 +1,5 @@
 //! What a backup contains, and what a restore changes.
 
-use std::io::{Read, Write};
-
 use client::Ttl;
 
 use super::*;
@@ -91,10 +89,6 @@ async fn a_keyspace_keeps_its_name_and_ttls_and_the_tso_is_raised() {
 /// Returns the HTTP status.
 fn reset_ts(cluster: &Cluster, ts: Ts, force: bool) -> u16 {
     let body = format!(r#"{{"tso": "{}", "force-use-larger": {force}}}"#, ts.0);
-    let mut socket = std::net::TcpStream::connect(cluster.nodes[0].pd_addr).unwrap();
-    let head = "POST /pd/api/v1/admin/reset-ts HTTP/1.1\r\nHost: localhost\r\nConnection: close";
-    write!(socket, "{head}\r\nContent-Length: {}\r\n\r\n{body}", body.len()).unwrap();
-    let mut response = String::new();
-    socket.read_to_string(&mut response).unwrap();
-    response.split(' ').nth(1).unwrap().parse().unwrap()
+    let request = test_cluster::Request::new("POST", cluster.nodes[0].pd_addr, "/pd/api/v1/admin/reset-ts");
+    request.send(body).unwrap().status
 }

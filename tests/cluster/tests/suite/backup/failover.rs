@@ -2,7 +2,6 @@
 //!
 //! `cargo xtask cluster failover` runs more rounds.
 
-use std::io::{Read, Write};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -119,7 +118,8 @@ async fn merge_at(cluster: &Cluster, clients: &Clients, key: &str) {
         if let Some([left, right]) = regions.windows(2).find(|pair| pair[1].start_key == boundary) {
             let body = serde_json::json!({"name": "merge-region", "source_region_id": left.id, "target_region_id": right.id});
             // PD rejects it while the earlier request runs, or while a replica lags.
-            let _may_be_rejected = post(cluster, "/pd/api/v1/operators", &body.to_string());
+            let request = test_cluster::Request::new("POST", cluster.nodes[0].pd_addr, "/pd/api/v1/operators");
+            let _may_be_rejected = request.send(body.to_string());
         }
         let is_below = |end: &Bytes| end.is_empty() || boundary < *end;
         regions
@@ -127,12 +127,4 @@ async fn merge_at(cluster: &Cluster, clients: &Clients, key: &str) {
             .any(|region| region.start_key < boundary && is_below(&region.end_key))
     })
     .await;
-}
-
-fn post(cluster: &Cluster, path: &str, body: &str) -> std::io::Result<usize> {
-    let (address, length) = (cluster.nodes[0].pd_addr, body.len());
-    let mut socket = std::net::TcpStream::connect(address)?;
-    let head = format!("POST {path} HTTP/1.1\r\nHost: {address}\r\nContent-Length: {length}\r\nConnection: close\r\n\r\n");
-    socket.write_all((head + body).as_bytes())?;
-    socket.read_to_end(&mut Vec::new())
 }

@@ -1,11 +1,9 @@
 //! A cluster that is started with TiKV's command lines and managed with the requests of `pd-ctl`.
 
 use std::collections::BTreeMap;
-use std::io::{Read, Write};
-use std::net::TcpStream;
 
 use serde_json::{Value, json};
-use test_cluster::{Cluster, Host, Node, Part, TIMEOUT, Wait};
+use test_cluster::{Cluster, Host, Node, Part, Request, TIMEOUT, Wait};
 
 /// Repeats `attempt` until it returns a value.
 pub fn eventually<T>(cluster: &Cluster, what: &str, attempt: impl FnMut() -> Option<T>) -> T {
@@ -24,17 +22,12 @@ pub fn retry_ctl(cluster: &Cluster, line: &str) -> String {
 
 /// Sends a request to the first PD member, and returns the body of a successful response.
 pub fn http(cluster: &Cluster, method: &str, path: &str, body: &Value) -> Option<Value> {
-    let (mut socket, body) = (TcpStream::connect(cluster.nodes[0].pd_addr).ok()?, body.to_string());
-    socket.set_read_timeout(Some(TIMEOUT)).ok()?;
-    let request = format!(
-        "{method} /pd/api/v1/{path} HTTP/1.0\r\nHost: localhost\r\nContent-Length: {}\r\n\r\n{body}",
-        body.len()
-    );
-    socket.write_all(request.as_bytes()).ok()?;
-    let mut response = String::new();
-    socket.read_to_string(&mut response).ok()?;
-    let (head, body) = response.split_once("\r\n\r\n")?;
-    serde_json::from_str(body).ok().filter(|_| head.contains(" 200 OK"))
+    let request = Request::new(method, cluster.nodes[0].pd_addr, &format!("/pd/api/v1/{path}"));
+    let response = request
+        .send(body.to_string())
+        .ok()
+        .filter(|response| response.status == 200)?;
+    serde_json::from_slice(&response.body).ok()
 }
 
 fn wait_for(cluster: &Cluster, path: &str, pointer: &str, expected: Value) {

@@ -80,7 +80,7 @@ fn files(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
 
 /// The files below `dir` that contain the marker, as it is or in hexadecimal.
 fn marked(dir: &Path) -> Vec<String> {
-    let hex: String = MARKER.bytes().map(|byte| format!("{byte:02x}")).collect();
+    let hex = hex::encode(MARKER);
     let pattern = regex::bytes::Regex::new(&format!("{MARKER}|{hex}|{}", hex.to_uppercase())).unwrap();
     let found = files(dir).into_iter().filter(|(_, bytes)| pattern.is_match(bytes));
     found.map(|(path, _)| path.display().to_string()).collect()

@@ -11,7 +11,7 @@ use test_cluster::{Cluster, Part, SmallDisk};
 
 use crate::process::must;
 
-/// Sends a request that must succeed, and returns the client's address.
+/// Sends a request that must succeed, and returns the client's address, which HTTP libraries hide.
 fn send(to: SocketAddr, method: &str, path: &str, body: &str) -> SocketAddr {
     let mut socket = TcpStream::connect(to).unwrap();
     let length = body.len();

@@ -1,8 +1,7 @@
 //! Tests a running process: its status port and its shutdown.
 
 use std::collections::BTreeSet;
-use std::io::{BufRead, BufReader, Write};
-use std::net::TcpStream;
+use std::io::Write;
 use std::path::Path;
 use std::process::Stdio;
 
@@ -53,16 +52,17 @@ fn tidb_reads_and_changes_settings() {
     assert!(get(&format!("{url}metrics")).1.contains("\ntikv_server_cpu_cores_quota "));
 
     let url = format!("{url}config");
-    let shown = |headers| serde_json::from_str::<serde_json::Value>(&http("GET", &url, headers, "").1).expect("JSON");
-    assert_eq!(http("POST", &url, "", r#"{"split.qps-threshold": 7}"#).0, 200);
-    let (code, reason) = http("POST", &url, "", r#"{"server.split-qps": 8, "raft.tick": "1s"}"#);
+    let shown =
+        |headers: &[(&str, &str)]| serde_json::from_str::<serde_json::Value>(&http("GET", &url, headers, "").1).expect("JSON");
+    assert_eq!(http("POST", &url, &[], r#"{"split.qps-threshold": 7}"#).0, 200);
+    let (code, reason) = http("POST", &url, &[], r#"{"server.split-qps": 8, "raft.tick": "1s"}"#);
     assert!(
         code == 400 && reason.contains("raft.tick is read only at startup"),
         "{reason}"
     );
-    assert_eq!(http("POST", &url, "", "[]").0, 400);
-    assert_eq!(shown("")["server"]["split-qps"], 7);
-    assert_eq!(shown("PD-Allow-follower-handle: true\r\n")["split"]["qps-threshold"], 7);
+    assert_eq!(http("POST", &url, &[], "[]").0, 400);
+    assert_eq!(shown(&[])["server"]["split-qps"], 7);
+    assert_eq!(shown(&[("PD-Allow-follower-handle", "true")])["split"]["qps-threshold"], 7);
     server.signal(Signal::HUP);
     assert_eq!(server.logged("reloaded the configuration", "changed"), "server.split-qps");
 
@@ -193,21 +193,16 @@ fn a_web_page_cannot_call_any_port() {
         server.logged("placement driver started", "address"),
         server.logged("store started", "address"),
     );
-    for (address, request, host, code) in [
-        (&store, "POST /tikvpb.Tikv/UnsafeDestroyRange", "localhost", "415"),
-        (&pd, "POST /etcdserverpb.KV/Put", "localhost", "415"),
-        (&pd, "POST /pd/api/v2/keyspaces", "localhost", "403"),
-        (&pd, "GET /pd/api/v1/regions", "site.example", "403"),
-        (&status, "GET /config", "site.example", "403"),
+    for (address, method, path, host, code) in [
+        (&store, "POST", "/tikvpb.Tikv/UnsafeDestroyRange", "localhost", 415),
+        (&pd, "POST", "/etcdserverpb.KV/Put", "localhost", 415),
+        (&pd, "POST", "/pd/api/v2/keyspaces", "localhost", 403),
+        (&pd, "GET", "/pd/api/v1/regions", "site.example", 403),
+        (&status, "GET", "/config", "site.example", 403),
     ] {
-        let mut socket = TcpStream::connect(address).unwrap();
-        write!(
-            socket,
-            "{request} HTTP/1.1\r\nHost: {host}\r\nOrigin: http://site.example\r\n\r\n"
-        )
-        .unwrap();
-        let line = BufReader::new(socket).lines().next().unwrap().unwrap();
-        assert!(line.contains(code), "{request}: {line}");
+        let headers = [("Host", host), ("Origin", "http://site.example")];
+        let (status, body) = http(method, &format!("http://{address}{path}"), &headers, "");
+        assert_eq!(status, code, "{method} {path}: {body}");
     }
 }
 

@@ -41,8 +41,8 @@ fn deployment_tools_find_their_routes_and_the_leader_count() {
     assert!(cluster.ctl(&["put", "key", "value"]).status.success());
     let node = &cluster.nodes[0];
     for path in ["/pd/ping", "/pd/api/v2/ready", "/metrics"] {
-        let (head, _) = test_cluster::get(node.pd_addr, path, &[]).unwrap();
-        assert!(head.contains("200"), "{path}: {head}");
+        let (status, _) = test_cluster::get(node.pd_addr, path, &[]).unwrap();
+        assert_eq!(status, 200, "{path}");
     }
     let leaders = format!(r#"tikv_raftstore_region_count{{store="{}",type="leader"}}"#, node.store_id());
     assert_eq!(node.metric(&leaders), 1.0);

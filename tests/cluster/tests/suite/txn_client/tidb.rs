@@ -1,7 +1,5 @@
 //! What TiDB uses besides transactions and the coprocessor: resolved timestamps, shared locks and diagnostics.
 
-use std::io::{Read, Write};
-
 use bytes::Bytes;
 use client::Api;
 use futures::TryStreamExt;
@@ -18,13 +16,12 @@ const KEY: Bytes = Bytes::from_static(b"a");
 
 /// The response body, for the caller id that TiDB's DDL jobs use.
 fn pd_get(cluster: &Cluster, path: &str) -> String {
-    let address = &cluster.endpoints()[0];
-    let mut stream = std::net::TcpStream::connect(address).unwrap();
-    let request = format!("GET /pd/api/v1/{path} HTTP/1.0\r\nHost: {address}\r\nX-Caller-ID: tidb-info-syncer\r\n\r\n");
-    stream.write_all(request.as_bytes()).unwrap();
-    let mut response = String::new();
-    stream.read_to_string(&mut response).unwrap();
-    response.split_once("\r\n\r\n").unwrap().1.to_owned()
+    let request = test_cluster::Request::new("GET", &cluster.endpoints()[0], &format!("/pd/api/v1/{path}"));
+    request
+        .headers(&[("X-Caller-ID", "tidb-info-syncer")])
+        .send("")
+        .unwrap()
+        .text()
 }
 
 fn resolved_page(cluster: &Cluster) -> Value {

@@ -36,7 +36,8 @@ pub async fn start(backends: Vec<Backend>) -> Result<SocketAddr> {
 }
 
 async fn if_ready(backend: Backend) -> Option<SocketAddr> {
-    let (status, _) = exchange(backend.status, "GET /ready", "", TIMEOUT).await?;
+    let request = test_cluster::Request::new("GET", backend.status, "/ready");
+    let (status, _) = exchange(request.timeout(TIMEOUT), String::new()).await?;
     (status == 200).then_some(backend.entry)
 }
 

@@ -2,7 +2,6 @@
 
 use client::{Api, ClientOptions, RawClient};
 use test_cluster::{Part, free_ports};
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use super::{NAMES, Secure, assert_refused, wait_until};
 
@@ -35,36 +34,28 @@ async fn grants_roles_and_the_audit_log_apply_to_the_original_caller() {
 }
 
 async fn only_probes_need_no_certificate(secure: &Secure, entry: &str) {
-    let options = tls::ClientOptions {
-        identity: None,
-        ..secure.files("a").client_options()
-    };
-    let dialer = tls::Dialer::new(Some(&options)).expect("a valid CA");
-    let ask = async |address: &str, target: &str| {
-        let (mut stream, mut response) = (dialer.stream(address, |_| Ok(())).await.ok()?, String::new());
-        stream
-            .write_all(format!("{target} HTTP/1.1\r\nHost: balancer\r\n\r\n").as_bytes())
-            .await
-            .ok()?;
-        stream.read_to_string(&mut response).await.ok()?;
-        let (head, body) = response.split_once("\r\n\r\n")?;
-        Some(format!("{} {body}", head.split(' ').nth(1)?))
+    let only_ca = &super::flags(&secure.files("a"))[..2];
+    let ask = |address: &str, target: &str| {
+        let (method, path) = target.split_once(' ').expect("a method and a path");
+        let request = test_cluster::Request::new(method, address, path).tls(only_ca);
+        let response = request.headers(&[("Host", "balancer")]).send("").ok()?;
+        Some(format!("{} {}", response.status, response.text()))
     };
     let status = secure.cluster.nodes[0].status.to_string();
     wait_until("the node is ready", async || {
-        ask(&status, "GET /ready").await.as_deref() == Some("200 ready\n")
+        ask(&status, "GET /ready").as_deref() == Some("200 ready\n")
     })
     .await;
     // Without grants, nothing else would restrict such a connection.
     secure.admin("grants off --yes");
-    assert_eq!(ask(&status, "GET /live").await.as_deref(), Some("200 live\n"));
+    assert_eq!(ask(&status, "GET /live").as_deref(), Some("200 live\n"));
     for target in ["GET /", "GET /metrics", "GET /config", "POST /config", "GET /ready/../status"] {
-        let response = ask(&status, target).await;
+        let response = ask(&status, target);
         assert_eq!(
             response.as_deref(),
             Some("403 this page requires a client certificate\n"),
             "{target}"
         );
     }
-    assert_eq!(ask(entry, "GET /ready").await, None);
+    assert_eq!(ask(entry, "GET /ready"), None);
 }

@@ -103,9 +103,9 @@ async fn prefix_grants_confine_raw_and_transactional_clients() {
             .expect(path)
             .0
     };
-    for (path, for_tenant) in [("/metrics", "200"), ("/config", "403"), ("/dashboard/api/keyspaces", "403")] {
-        wait_until("the first collection", async || status("ops", path) != "503").await;
-        assert_eq!([status("a", path), status("ops", path)], [for_tenant, "200"], "{path}");
+    for (path, for_tenant) in [("/metrics", 200), ("/config", 403), ("/dashboard/api/keyspaces", 403)] {
+        wait_until("the first collection", async || status("ops", path) != 503).await;
+        assert_eq!([status("a", path), status("ops", path)], [for_tenant, 200], "{path}");
     }
     assert!(stderr(&secure.ctl("a", "grant a write --prefix customers/")).contains("admin-allowed-cn"));
     secure.admin("grants off --yes");
@@ -237,10 +237,10 @@ async fn restarts_and_missing_settings_do_not_open_the_cluster() {
 async fn a_node_waits_for_the_grants_only_if_it_has_enforced_them() {
     let mut secure = Secure::start(&[Part::Both, Part::Pd, Part::Store], "v1", |_| NAMES.to_owned());
     let tls = flags(&secure.files("a"));
-    for expected in ["200", "503"] {
+    for expected in [200, 503] {
         // One of two PD members has no quorum, so neither it nor the store can get the policy.
         secure.cluster.nodes.iter_mut().for_each(test_cluster::Node::kill);
-        if expected == "503" {
+        if expected == 503 {
             // As if the store had been killed before it learned of the first grant.
             std::fs::remove_file(secure.cluster.nodes[2].data_dir().join("store/grants-enforced")).expect("remove the marker");
         }
@@ -251,7 +251,7 @@ async fn a_node_waits_for_the_grants_only_if_it_has_enforced_them() {
             })
             .await;
         }
-        if expected == "200" {
+        if expected == 200 {
             secure.cluster.nodes[0].start();
             secure.cluster.nodes.iter_mut().for_each(test_cluster::Node::must_be_ready);
             // `on` fails unless all nodes confirm it.

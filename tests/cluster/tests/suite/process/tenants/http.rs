@@ -23,7 +23,7 @@ fn start(parts: &[Part], keyspace: Option<&'static str>) -> (Secure, [HttpApi; 3
 
 /// Revokes the grant of `a` during its watch, and finds its denial in the store's log.
 fn check_revocation(secure: &Secure, ops: &HttpApi, a: &HttpApi) {
-    let mut watch = a.send("watch", "", &json!({"prefix": "a/"})).expect("watch");
+    let mut watch = a.send("watch", &[], &json!({"prefix": "a/"})).expect("watch");
     a.must_put("a/2", "before");
     assert_eq!(watch.next_event().expect("the put")["changes"][0]["value"], "before");
     secure.admin("revoke a");

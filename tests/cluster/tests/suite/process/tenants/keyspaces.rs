@@ -1,6 +1,5 @@
 //! The states and quotas of keyspaces, which apply to every client, also without TLS.
 
-use std::io::{Read, Write};
 use std::time::Duration;
 
 use base::MonoTime;
@@ -36,14 +35,11 @@ fn usage(cluster: &Cluster) -> Value {
     cluster.ctl_json(&["keyspace", "usage"]).swap_remove(1)
 }
 
-/// Sends a request to PD's HTTP API, and returns the whole response.
+/// Sends a request to PD's HTTP API, and returns the status and the body, without spaces.
 fn http(cluster: &Cluster, method: &str, path: &str, body: &str) -> String {
-    let mut socket = std::net::TcpStream::connect(cluster.nodes[0].pd_addr).expect("connect");
-    let head = format!("{method} /pd/api/v2/keyspaces/{path} HTTP/1.1\r\nHost: localhost\r\nConnection: close");
-    write!(socket, "{head}\r\nContent-Length: {}\r\n\r\n{body}", body.len()).expect("send");
-    let mut response = String::new();
-    socket.read_to_string(&mut response).expect("receive");
-    response.replace([' ', '\n'], "")
+    let request = test_cluster::Request::new(method, cluster.nodes[0].pd_addr, &format!("/pd/api/v2/keyspaces/{path}"));
+    let response = request.send(body).expect("a response");
+    format!("{}{}", response.status, response.text().replace([' ', '\n'], ""))
 }
 
 /// Writes `mib` MiB that do not compress.
@@ -92,7 +88,7 @@ async fn a_keyspace_is_disabled_enabled_and_deleted() {
     assert_refused(shop.delete_range(..).await, "is disabled");
     assert_refused(txn.begin(TxnOptions::default()).get("k").await, "is disabled");
     assert!(http(&cluster, "PUT", "shop/state", r#"{"state":"tombstone"}"#).contains("cannotchange"));
-    assert!(http(&cluster, "PUT", "absent/state", r#"{"state":"enabled"}"#).starts_with("HTTP/1.1404"));
+    assert!(http(&cluster, "PUT", "absent/state", r#"{"state":"enabled"}"#).starts_with("404"));
     assert!(http(&cluster, "PATCH", "shop/config", r#"{"config":{"a":"1","b":null}}"#).contains(r#""config":{"a":"1"}"#));
     assert!(http(&cluster, "PUT", "shop/state", r#"{"state":"enabled"}"#).contains(r#""state":"ENABLED""#));
     wait_until("the keyspace is served", async || {
