@@ -166,20 +166,24 @@ impl Cluster {
         Cluster::on(Net::default(), stores, members)
     }
 
-    /// Starts three stores. The first leads both regions, and no election timeout passes, however long the machine stalls.
+    /// Starts three stores with the first region. The first store leads it, and no election timeout passes, however long the
+    /// machine stalls. It begins as the only voter, because the others would not vote for a timeout after their start.
     fn without_elections() -> Cluster {
         let net = Net {
             election_ticks: Some(1_000_000),
             ..Net::default()
         };
-        let cluster = Cluster::on(net, 3, 3);
-        let first = cluster.stores().remove(0);
-        for region in [RegionId(1), RegionId(2)] {
-            let _is_new = first.shared.peers.send(region, Event::Campaign);
-            must("the first store to lead", || first.led(region));
-        }
+        let cluster = Cluster::on(net, 3, 1);
         cluster.must_put("a", "1");
-        cluster.must_put("x", "1");
+        for store in [2, 3] {
+            cluster.must_change(RegionId(1), vec![one(ConfKind::AddLearner, 1, store)]);
+            must("the snapshot", || cluster.holds(store, "a").then_some(()));
+            cluster.must_change(RegionId(1), vec![one(ConfKind::AddVoter, 1, store)]);
+        }
+        cluster.must_put("aa", "1");
+        must("all replicas", || {
+            (1..=3).all(|store| cluster.holds(store, "aa")).then_some(())
+        });
         cluster
     }
 
