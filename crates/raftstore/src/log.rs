@@ -10,6 +10,7 @@ pub mod ledger;
 pub mod lineage;
 mod memory;
 mod synced_marker;
+mod zeros_ahead;
 
 use std::path::PathBuf;
 

@@ -1,8 +1,12 @@
-//! The files of the Raft log as `raft-engine` lays them out: their names, and a reader of their [`batches`].
+//! The files of the Raft log on disk: their names, their [`sectors`], and a reader of their [`batches`].
 
 pub mod batches;
+pub mod sectors;
 
+use std::io::{self, Read, Seek};
 use std::path::Path;
+
+use self::sectors::Layout;
 
 /// The key of a region's `RaftState`.
 pub const STATE: &[u8] = b"state";
@@ -41,6 +45,11 @@ impl std::fmt::Display for Name {
 }
 
 impl Name {
+    /// Returns the layout of the file of this name, unless it is empty.
+    pub fn layout(self, file: &mut (impl Read + Seek)) -> io::Result<Option<Layout>> {
+        Layout::of(file).map_err(|error| io::Error::new(error.kind(), format!("{self}: {error}")))
+    }
+
     /// Parses a log file's name. Returns `None` for other files, such as those reserved for recycling.
     pub fn of(path: &Path) -> Option<Name> {
         let (number, extension) = path.file_name()?.to_str()?.split_once('.')?;

@@ -112,7 +112,7 @@ impl StoreNode {
         let safe_point = registration.safe_point.clone();
         let clock = ClockFollower::start(pd.link.clone(), disk.engine.clone(), safe_point.clone(), knows_safe_point).await?;
         // The migrations above depend on the level that the store had recorded before, so they must be durable first.
-        let level = LevelFollower::start(pd.link.clone(), disk.engine.clone()).await?;
+        let level = LevelFollower::start(pd.link.clone(), disk.engine.clone(), disk.log_files.clone()).await?;
         let base = Base {
             config,
             security,

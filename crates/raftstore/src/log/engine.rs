@@ -9,9 +9,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::{fmt, io};
 
-use base::{ByteSize, RegionId, section};
+use base::level::gates;
+use base::{ByteSize, ClusterLevel, RegionId, section};
 use crypto::Keyring;
-use parking_lot::{Mutex, RwLock};
+use parking_lot::{Mutex, RwLock, RwLockWriteGuard};
 use prost::Message;
 use proto::ferrite_raft::{Lineage, RaftState};
 use raft::eraftpb::Entry;
@@ -25,6 +26,7 @@ use super::ledger::Ledger;
 use super::synced_marker::SyncedMarker;
 use super::{Error, Found, LogPosition, RaftLog, RaftWrite, Result, Usage, WriteBatch};
 use crate::log_file::STATE;
+use crate::log_file::sectors::Layout;
 use crate::space::Space;
 
 section! { "raft-log",
@@ -114,7 +116,7 @@ impl fmt::Debug for EngineLog {
 impl EngineLog {
     /// Opens or creates the log, and makes its contents durable.
     ///
-    /// A torn tail is truncated unless `synced_marker` shows that it was synced. If a later sync fails, `on_failed_sync` runs
+    /// A torn tail is truncated, and a damaged one is an error. If a later sync fails, `on_failed_sync` runs
     /// on the thread that requested it.
     pub fn open(dir: &Path, config: &LogConfig, on_failed_sync: OnFailedSync) -> Result<EngineLog> {
         EngineLog::open_waiting(dir, config, on_failed_sync, Space::default())
@@ -166,12 +168,15 @@ impl EngineLog {
             appends: Arc::default(),
             has_started: AtomicBool::new(false),
             discards_recycled: AtomicBool::new(false),
+            has_sectors: AtomicBool::new(false),
         });
         let opened = Engine::open_with_file_system(options, files.clone()).map_err(|e| describe(e, "open", dir))?;
         // The crate does not sync the names of its first files.
         for path in [dir, &dir.join("..")] {
             (std::fs::File::open(path).and_then(|dir| dir.sync_all())).map_err(open_error)?;
         }
+        let has_sectors = files.appends.layout() == Some(Layout::Sectors);
+        files.has_sectors.store(has_sectors, Ordering::Release);
         files.has_started.store(true, Ordering::Release);
         Ok(EngineLog {
             engine: opened,
@@ -191,6 +196,26 @@ impl EngineLog {
     /// Seals and opens entries with `keyring`. Call it before the first use.
     pub fn with_keyring(self, keyring: Keyring) -> EngineLog {
         EngineLog { keyring, ..self }
+    }
+
+    /// Writes the formats of `level` from now on. The store must have recorded that level durably.
+    pub fn adopt_level(&self, level: ClusterLevel) -> Result<()> {
+        if !level.has(gates::RAFT_LOG_SECTORS) || self.files.appends.layout() == Some(Layout::Sectors) {
+            return Ok(());
+        }
+        let _purging = self.purging.lock();
+        self.files.has_sectors.store(true, Ordering::Release);
+        self.start_file().map(drop)
+    }
+
+    /// Continues in a new file. Writes wait until the result is dropped.
+    fn start_file(&self) -> Result<RwLockWriteGuard<'_, ()>> {
+        // A failed write must not be followed by the crate's own, which would panic.
+        self.sync()?;
+        let writing = self.writing.write();
+        // This only starts a new file, and preserves the deletions of regions.
+        self.engine.purge_manager().must_rewrite_append_queue(None, Some(1));
+        Ok(writing)
     }
 
     /// Returns the store's ledger, which is empty if none was written. Uses no I/O.

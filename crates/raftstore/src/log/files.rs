@@ -1,13 +1,13 @@
-//! The file system layer under the Raft log. It adds five things to the `raft-engine` crate:
+//! The file system layer under the Raft log. It adds six things to the `raft-engine` crate:
 //!
 //! - A failed sync produces one clear error instead of a panic, and the next start rewrites the file that it affected.
 //! - Recovery never truncates data that is known to be synced ([`SyncedMarker`]).
+//! - The files that receive the writes consist of [`sectors`], which show whether a tail is torn or damaged.
 //! - A purge never acts on writes that a power cut could still undo ([`Appends`]).
 //! - A sync can overlap the next write ([`Appends::sync`]).
 //! - Syncing a new file is as cheap as syncing a recycled one ([`ZerosAhead`]).
 
 use std::io::{self, Seek, SeekFrom, Write};
-use std::ops::Range;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
@@ -17,12 +17,17 @@ use platform::file::FullSync;
 use raft_engine::env::{DefaultFileSystem, FileSystem, Handle, Permission, WriteExt};
 
 use super::synced_marker::SyncedMarker;
+use super::zeros_ahead::ZerosAhead;
+use crate::log_file::sectors::{self, Encoder, Layout};
 use crate::log_file::{HEAD_BYTES_MAX, Name, Queue};
 use crate::metrics;
 use crate::space::{Need, Space};
 
 /// The crate's file handle.
 pub(super) type Fd = <DefaultFileSystem as FileSystem>::Handle;
+
+/// A position in such a file, for reads and writes.
+type Cursor = <DefaultFileSystem as FileSystem>::Writer;
 
 /// Called when a sync fails. In production it must not return: written data may be lost, and the crate panics next.
 pub type OnFailedSync = Box<dyn Fn(&super::Error) + Send + Sync>;
@@ -39,6 +44,8 @@ pub(super) struct Files {
     pub has_started: AtomicBool,
     /// While this is set, a recycled file is replaced by an empty one, so that nothing of its old contents remains.
     pub discards_recycled: AtomicBool,
+    /// Whether new files of [`Queue::Append`] get [`Layout::Sectors`]. The other queue syncs its marker each time instead.
+    pub has_sectors: AtomicBool,
 }
 
 /// A file handle that records its syncs and reports their failures.
@@ -47,12 +54,15 @@ pub(super) struct Watched {
     /// The crate calls `fsync`, which is not durable on every system.
     full_sync: FullSync,
     name: Option<Name>,
+    layout: Layout,
     /// The end of the last batch that this process has written. It starts at zero, because recovery does not verify all existing
     /// data.
-    end: Arc<AtomicU64>,
+    end: AtomicU64,
     /// The durable part of `end`, or `None` after a failed sync. It is locked during a sync, because the kernel reports a failure
     /// only once.
     synced: Mutex<Option<u64>>,
+    /// A copy of `synced` for the writer, which must not wait for a sync.
+    synced_copy: AtomicU64,
     sync: fn(&Fd) -> io::Result<()>,
     failed: Arc<dyn Fn(io::Error) -> io::Error + Send + Sync>,
     synced_marker: Arc<SyncedMarker>,
@@ -68,6 +78,10 @@ pub(super) struct Watched {
 pub(super) struct Appends(Mutex<Option<Weak<Watched>>>);
 
 impl Appends {
+    pub fn layout(&self) -> Option<Layout> {
+        Some(self.0.lock().as_ref()?.upgrade()?.layout)
+    }
+
     /// Makes the completed writes durable, without any lock that a write needs. Those in earlier files already are, because the
     /// crate syncs a file before it starts the next.
     pub fn sync(&self) -> io::Result<()> {
@@ -86,6 +100,10 @@ impl Appends {
 }
 
 impl Watched {
+    fn cursor(&self) -> io::Result<Cursor> {
+        DefaultFileSystem.new_writer(self.fd.clone())
+    }
+
     fn sync_locked(&self, synced: &mut Option<u64>) -> io::Result<()> {
         synced.take().ok_or_else(|| io::Error::other("an earlier sync has failed"))?;
         // A write that ends during the sync may not be covered.
@@ -96,6 +114,7 @@ impl Watched {
         outcome.map_err(|error| (self.failed)(error))?;
         drop(timer);
         *synced = Some(end);
+        self.synced_copy.store(end, Ordering::Release);
         if let Some(name) = self.name {
             self.synced_marker.note(name, end);
             // This queue is rarely written, so a record that a power cut has lost would stay out of date for long.
@@ -109,16 +128,43 @@ impl Watched {
 
 impl Files {
     fn watch(&self, fd: Fd, path: &Path) -> io::Result<Watched> {
+        let (fd, name) = (Arc::new(fd), Name::of(path));
+        let layout = match name {
+            Some(name) => name
+                .layout(&mut DefaultFileSystem.new_reader(fd.clone())?)?
+                .unwrap_or(self.layout_of_new(name)),
+            None => Layout::Plain,
+        };
         Ok(Watched {
-            fd: Arc::new(fd),
+            fd,
             full_sync: self.space.retry_io(Need::Urgent, || FullSync::open(path))?,
-            name: Name::of(path),
-            end: Arc::default(),
+            name,
+            layout,
+            end: AtomicU64::new(0),
+            synced_copy: AtomicU64::new(0),
             synced: Mutex::new(Some(0)),
             sync: self.sync,
             failed: self.failed.clone(),
             synced_marker: self.synced_marker.clone(),
         })
+    }
+
+    fn layout_of_new(&self, name: Name) -> Layout {
+        if name.queue == Queue::Append && self.has_sectors.load(Ordering::Acquire) {
+            Layout::Sectors
+        } else {
+            Layout::Plain
+        }
+    }
+
+    /// Returns true if the file at `from` must lose its contents to become `to`. Only sectors may lie behind a tail of sectors, and
+    /// a file with a damaged start is of no use.
+    fn must_discard(&self, from: &Path, to: &Path) -> io::Result<bool> {
+        let Some(name) = Name::of(to) else {
+            return Ok(self.discards_recycled.load(Ordering::Acquire));
+        };
+        let layout = Layout::of(&mut std::fs::File::open(from)?).ok().flatten();
+        Ok(self.discards_recycled.load(Ordering::Acquire) || layout != Some(self.layout_of_new(name)))
     }
 
     /// Returns the file's name during recovery, when the only file of a queue that is opened for writing is the newest.
@@ -130,15 +176,13 @@ impl Files {
 impl Handle for Watched {
     /// The crate calls this only during recovery, to drop an unreadable tail.
     fn truncate(&self, offset: usize) -> io::Result<()> {
-        if let Some(name) = self.name {
-            self.synced_marker.check_end(name, offset as u64)?;
-            tracing::info!(file = %name, offset, "truncating the raft log");
-        }
-        self.fd.truncate(offset)
+        let name = self.name.expect("the crate recovers only log files");
+        let size = self.synced_marker.prepare_cut(name, &mut self.cursor()?, offset as u64)?;
+        self.fd.truncate(size as usize)
     }
 
     fn file_size(&self) -> io::Result<usize> {
-        self.fd.file_size()
+        Ok(self.layout.data_bytes(&mut self.cursor()?)? as usize)
     }
 
     fn sync(&self) -> io::Result<()> {
@@ -148,8 +192,8 @@ impl Handle for Watched {
 
 impl FileSystem for Files {
     type Handle = Watched;
-    type Reader = <DefaultFileSystem as FileSystem>::Reader;
-    type Writer = ZerosAhead<Retrying<<DefaultFileSystem as FileSystem>::Writer>>;
+    type Reader = sectors::Reader<Cursor>;
+    type Writer = Writer;
 
     fn create<P: AsRef<Path>>(&self, path: P) -> io::Result<Watched> {
         let path = path.as_ref();
@@ -164,7 +208,9 @@ impl FileSystem for Files {
         let path = path.as_ref();
         // The crate fully synced the older files when it closed them.
         if let Some(name) = self.newest_at_start(path).filter(|_| permission == Permission::ReadWrite) {
-            self.synced_marker.check_end(name, path.metadata()?.len())?;
+            let mut file = std::fs::File::open(path)?;
+            let layout = name.layout(&mut file)?.unwrap_or(Layout::Plain);
+            self.synced_marker.check_end(name, layout.data_bytes(&mut file)?)?;
             engine::disk::renew(path)?;
         }
         let fd = self
@@ -184,24 +230,22 @@ impl FileSystem for Files {
 
     /// The crate still lists the recycled files that [`EngineLog::reseal`](super::EngineLog::reseal) has deleted.
     fn reuse<P: AsRef<Path>>(&self, from: P, to: P) -> io::Result<()> {
-        if from.as_ref().exists() {
-            if !self.discards_recycled.load(Ordering::Acquire) {
-                return self.rename(from, to);
-            }
-            match self.delete(from) {
-                Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-                _ => {}
-            }
+        let discarded = match self.must_discard(from.as_ref(), to.as_ref()) {
+            Ok(false) if from.as_ref().exists() => return self.rename(from, to),
+            outcome => outcome.and_then(|_| self.delete(from)),
+        };
+        match discarded {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+            _ => self.create(to).map(drop),
         }
-        self.create(to).map(drop)
     }
 
     fn new_reader(&self, handle: Arc<Watched>) -> io::Result<Self::Reader> {
-        DefaultFileSystem.new_reader(handle.fd.clone())
+        Ok(sectors::Reader::new(handle.cursor()?, handle.layout))
     }
 
     fn new_writer(&self, handle: Arc<Watched>) -> io::Result<Self::Writer> {
-        let file = DefaultFileSystem.new_writer(handle.fd.clone())?;
+        let file = handle.cursor()?;
         let space = self.space.clone();
         let queue = handle.name.map(|name| name.queue);
         if queue == Some(Queue::Append) {
@@ -209,7 +253,76 @@ impl FileSystem for Files {
             *self.appends.0.lock() = Some(Arc::downgrade(&handle));
         }
         let follows = (queue == Some(Queue::Rewrite)).then(|| self.appends.clone());
-        Ok(ZerosAhead::new(Retrying { file, space, follows }, handle.end.clone()))
+        let mut writer = Writer {
+            file: ZerosAhead::new(Retrying { file, space, follows }),
+            handle,
+            position: 0,
+            encoder: None,
+        };
+        writer.rewind()?;
+        Ok(writer)
+    }
+}
+
+/// Writes a file in its layout, and records how far.
+pub(super) struct Writer {
+    file: ZerosAhead<Retrying<Cursor>>,
+    handle: Arc<Watched>,
+    position: u64,
+    /// `None` for a plain file.
+    encoder: Option<Encoder>,
+}
+
+impl Write for Writer {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        if let Some(encoder) = &mut self.encoder {
+            for piece in bytes.chunks(sectors::PIECE_BYTES_MAX) {
+                let (offset, sectors) = encoder.encode(piece, self.handle.synced_copy.load(Ordering::Acquire));
+                self.file.seek(SeekFrom::Start(offset))?;
+                self.file.write_all(sectors)?;
+            }
+        } else {
+            self.file.write_all(bytes)?;
+        }
+        // The crate passes a whole batch, and a concurrent sync must not record an end within it.
+        self.position += bytes.len() as u64;
+        self.handle.end.store(self.position, Ordering::Release);
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.file.flush()
+    }
+}
+
+impl Seek for Writer {
+    /// The crate seeks when it opens a file, and after a failed write.
+    fn seek(&mut self, to: SeekFrom) -> io::Result<u64> {
+        let SeekFrom::Start(position) = to else {
+            return Err(io::ErrorKind::Unsupported.into());
+        };
+        match self.handle.name.filter(|_| self.handle.layout == Layout::Sectors) {
+            Some(name) => self.encoder = Some(Encoder::at(&mut self.handle.cursor()?, name.number, position)?),
+            None => drop(self.file.seek(to)?),
+        }
+        self.position = position;
+        self.handle.end.fetch_min(position, Ordering::Relaxed);
+        Ok(position)
+    }
+}
+
+impl WriteExt for Writer {
+    fn truncate(&mut self, offset: usize) -> io::Result<()> {
+        self.file.truncate(self.handle.layout.file_bytes(offset as u64) as usize)
+    }
+
+    fn allocate(&mut self, offset: usize, size: usize) -> io::Result<()> {
+        let [start, end] = [offset, offset + size].map(|bytes| self.handle.layout.file_bytes(bytes as u64) as usize);
+        if start == end {
+            Ok(())
+        } else {
+            self.file.allocate(start, end - start)
+        }
     }
 }
 
@@ -251,116 +364,5 @@ impl<W: WriteExt> WriteExt for Retrying<W> {
 
     fn allocate(&mut self, offset: usize, size: usize) -> io::Result<()> {
         self.file.allocate(offset, size)
-    }
-}
-
-/// The zeros that are written at once. Dozens of later syncs benefit from the one that writes them.
-static ZEROS: [u8; 128 << 10] = [0; 128 << 10];
-/// The mean size of a write follows about this many writes.
-const MEAN_WRITES: usize = 8;
-
-/// Writes zeros into preallocated space ahead of small writes.
-///
-/// Preallocated space reads as zeros, but the file system marks it as unwritten, and must update that mark whenever a sync
-/// reaches a new block. On ext4 that is a second disk write, and 40% of the sync's time.
-pub(super) struct ZerosAhead<W> {
-    file: W,
-    /// The range that is allocated but not written yet.
-    fresh: Range<u64>,
-    /// The end of the written data. Seeking backwards lowers it.
-    end: Arc<AtomicU64>,
-    /// A moving average of the size of a write.
-    mean_bytes: usize,
-}
-
-impl<W: Write + Seek> ZerosAhead<W> {
-    fn new(file: W, end: Arc<AtomicU64>) -> ZerosAhead<W> {
-        ZerosAhead {
-            file,
-            fresh: 0..0,
-            end,
-            mean_bytes: 0,
-        }
-    }
-}
-
-impl<W: Write + Seek> Write for ZerosAhead<W> {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let start = self.file.stream_position()?;
-        let end = start + bytes.len() as u64;
-        self.mean_bytes = (self.mean_bytes * (MEAN_WRITES - 1) + bytes.len()) / MEAN_WRITES;
-        // Large writes amortize the cost over many entries, and zeroing would double their I/O. So would the zeros of a few
-        // small writes between them.
-        if self.fresh.contains(&end) && bytes.len().max(self.mean_bytes) < ZEROS.len() / 4 {
-            let count = ZEROS.len().min((self.fresh.end - end) as usize);
-            self.file.seek(SeekFrom::Start(end))?;
-            let written = self.file.write_all(&ZEROS[..count]);
-            self.file.seek(SeekFrom::Start(start))?;
-            written?;
-            self.fresh.start = end + count as u64;
-        }
-        // The crate passes a whole batch, and a concurrent sync must not record an end within it.
-        self.file.write_all(bytes)?;
-        self.end.store(end, Ordering::Release);
-        Ok(bytes.len())
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        self.file.flush()
-    }
-}
-
-impl<W: Seek> Seek for ZerosAhead<W> {
-    fn seek(&mut self, to: SeekFrom) -> io::Result<u64> {
-        let at = self.file.seek(to)?;
-        self.end.fetch_min(at, Ordering::Relaxed);
-        Ok(at)
-    }
-}
-
-impl<W: WriteExt> WriteExt for ZerosAhead<W> {
-    fn truncate(&mut self, offset: usize) -> io::Result<()> {
-        self.fresh = 0..0;
-        self.file.truncate(offset)
-    }
-
-    fn allocate(&mut self, offset: usize, size: usize) -> io::Result<()> {
-        self.file.allocate(offset, size)?;
-        self.fresh = offset as u64..(offset + size) as u64;
-        Ok(())
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn small_writes_between_large_ones_get_no_zeros() {
-        let mut file = ZerosAhead::new(io::Cursor::new(Vec::new()), Arc::default());
-        file.fresh = 0..u64::MAX;
-        for bytes in [400_000, 100, 20_000, 200_000, 20_000] {
-            file.write_all(&vec![7; bytes]).expect("memory takes it");
-            assert_eq!(file.file.get_ref().last(), Some(&7));
-        }
-    }
-
-    /// The buffer starts as ones, which mark the bytes that were never written.
-    #[test]
-    fn zeros_precede_small_writes_within_allocated_space() {
-        let (allocated, step) = (2 * ZEROS.len() + 5000, 1000);
-        let mut file = ZerosAhead::new(io::Cursor::new(vec![1; allocated + 100]), Arc::default());
-        file.fresh = 0..allocated as u64;
-        file.write_all(&vec![7; ZEROS.len()]).expect("memory takes it");
-        assert!(!file.file.get_ref().contains(&0), "none ahead of a large write");
-        for end in (ZEROS.len() + step..allocated).step_by(step) {
-            file.write_all(&vec![7; step]).expect("memory takes it");
-            let bytes = file.file.get_ref();
-            assert!(
-                bytes[..end].iter().all(|byte| *byte == 7),
-                "what was written before {end} changed"
-            );
-            assert_eq!((bytes[end], bytes[allocated]), (0, 1), "at {end}");
-        }
     }
 }

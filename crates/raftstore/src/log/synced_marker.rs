@@ -1,14 +1,15 @@
 //! [`SyncedMarker`] records how far the Raft log was synced, in a separate file.
 //!
-//! If the log's tail fails its checksum, recovery cannot determine from the log alone whether a crash tore it or whether it was
-//! durable and is now corrupt. A torn tail must be truncated. Truncating a durable one would lose acknowledged entries and votes.
-//! Each sync therefore records its end offset in the marker file. That file is synced only now and then, so it is a lower bound.
+//! If the log's tail fails its checksum, a crash has torn it, or it was durable and is now corrupt. A torn tail must be truncated.
+//! Truncating a durable one would lose acknowledged entries and votes. Each sync therefore records its end offset in the marker
+//! file. That file is synced only now and then, so it is a lower bound. Beyond it, the file's [`sectors`] decide.
 
 use std::fs::File;
-use std::io::{self, Read};
+use std::io::{self, Read, Seek, SeekFrom, Write};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
+use crate::log_file::sectors::{self, Encoder, Layout};
 use crate::log_file::{HEAD_BYTES_MAX, Name, QUEUES};
 use crate::migrate;
 
@@ -22,12 +23,15 @@ pub(super) struct SyncedMarker {
     file: File,
     /// The newest file and its synced length for each queue, as recorded before this start.
     found: [(u64, u64); QUEUES.len()],
+    /// By removing the file, an operator accepts the loss of a damaged tail.
+    was_absent: bool,
 }
 
 impl SyncedMarker {
     /// Opens the marker file. A missing or corrupt record means that nothing is known to be synced.
     pub fn open(dir: &Path) -> io::Result<SyncedMarker> {
         let path = dir.join(FILE);
+        let was_absent = !path.try_exists()?;
         let file = File::options()
             .read(true)
             .write(true)
@@ -39,7 +43,12 @@ impl SyncedMarker {
         let mut records = bytes.chunks_exact(RECORD_BYTES);
         let found =
             QUEUES.map(|queue| migrate::raft_log::synced_end(dir, queue, records.next().and_then(decode).unwrap_or_default()));
-        Ok(SyncedMarker { path, file, found })
+        Ok(SyncedMarker {
+            path,
+            file,
+            found,
+            was_absent,
+        })
     }
 
     /// Records that the first `bytes` of a file are synced. Calls for one queue must not overlap.
@@ -68,11 +77,33 @@ impl SyncedMarker {
         }
         let (number, synced) = self.found[name.queue as usize];
         let noted = Name { number, ..name };
+        Err(self.refusal(name, bytes, format_args!("was synced up to byte {synced} of {noted}")))
+    }
+
+    /// Makes the file end after `bytes` of data, once it is truncated to the returned size. Fails with `InvalidData`, and changes
+    /// nothing, unless a power cut explains the rest.
+    pub fn prepare_cut(&self, name: Name, file: &mut (impl Read + Write + Seek), bytes: u64) -> io::Result<u64> {
+        self.check_end(name, bytes)?;
+        let layout = name.layout(file)?.unwrap_or(Layout::Plain);
+        if layout == Layout::Sectors {
+            if let Some(damage) = sectors::find_damage(file, name.number, bytes)?.filter(|_| !self.was_absent) {
+                return Err(self.refusal(name, bytes, damage));
+            }
+            let mut encoder = Encoder::at(file, name.number, bytes)?;
+            let (offset, last) = encoder.encode(&[], 0);
+            file.seek(SeekFrom::Start(offset))?;
+            file.write_all(last)?;
+        }
+        tracing::info!(file = %name, offset = bytes, "truncating the raft log");
+        Ok(layout.file_bytes(bytes))
+    }
+
+    fn refusal(&self, name: Name, bytes: u64, reason: impl std::fmt::Display) -> io::Error {
         let message = format!(
-            "it is readable up to byte {bytes} of {name}, but was synced up to byte {synced} of {noted}; replace this store, or if there is no other replica, remove {} to start without the lost entries, and follow `ferrite ctl status`",
+            "it is readable up to byte {bytes} of {name}, but {reason}; replace this store, or if there is no other replica, remove {} to start without the lost entries, and follow `ferrite ctl status`",
             self.path.display()
         );
-        Err(io::Error::new(io::ErrorKind::InvalidData, message))
+        io::Error::new(io::ErrorKind::InvalidData, message)
     }
 }
 

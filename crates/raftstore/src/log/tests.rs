@@ -4,7 +4,7 @@ mod encrypted;
 mod power;
 
 use super::*;
-use base::ByteSize;
+use base::{ByteSize, ClusterLevel};
 
 /// Returns a sync failure handler that fails the test.
 fn unexpected() -> OnFailedSync {
@@ -181,8 +181,13 @@ fn log_files(dir: &std::path::Path) -> Vec<PathBuf> {
 /// Writes entries 6 to 29, syncing those before `unsynced`, and leaves the files as `kill -9` would. Returns the log file, its
 /// contents, and the end of the written data.
 fn write_and_crash(dir: &std::path::Path, unsynced: u64) -> (PathBuf, Vec<u8>, usize) {
+    write_and_crash_at(ClusterLevel::OLDEST, dir, unsynced)
+}
+
+fn write_and_crash_at(level: ClusterLevel, dir: &std::path::Path, unsynced: u64) -> (PathBuf, Vec<u8>, usize) {
     let living = tempfile::tempdir().expect("temp dir");
     let log = EngineLog::open(living.path(), &LogConfig::default(), unexpected()).expect("open");
+    log.adopt_level(level).expect("adopt");
     for index in 6..30 {
         log.write(&[append(1, &[entry(index, 5)])], index < unsynced).expect("write");
     }
@@ -246,6 +251,40 @@ fn corrupt_synced_tail_fails_open_and_is_kept() {
     std::fs::remove_file(dir.path().join(synced_marker::FILE)).expect("as the error says");
     let found = open().expect("opens").find(RegionId(1)).expect("find").expect("there");
     assert_eq!(found.last_index, 28);
+}
+
+/// A power cut has lost the marker's records, so only the log can show that its tail was synced.
+#[test]
+fn no_wrong_bit_and_no_lost_sector_drops_synced_entries_after_a_power_cut() {
+    let source = tempfile::tempdir().unwrap();
+    let (file, bytes, end) = write_and_crash_at(ClusterLevel::NEWEST, source.path(), 30);
+    let bytes = &bytes[..end.next_multiple_of(4096)];
+    let flipped = (0..8).chain((512..end).step_by(97)).map(|at| (at..at + 1, bytes[at] ^ 4));
+    let zeroed = (512..end - 1024).step_by(512).map(|at| (at..at + 512, 0));
+    for (range, value) in flipped.chain(zeroed) {
+        let (dir, mut damaged) = (tempfile::tempdir().unwrap(), bytes.to_vec());
+        damaged[range.clone()].fill(value);
+        let (copy, marker) = (
+            dir.path().join(file.file_name().unwrap()),
+            dir.path().join(synced_marker::FILE),
+        );
+        std::fs::write(&copy, &damaged).unwrap();
+        std::fs::write(&marker, []).unwrap();
+        let open = || EngineLog::open(dir.path(), &SMALL_FILES, unexpected());
+        match open() {
+            // A trailer is no data.
+            Ok(log) => assert_eq!(indexes(&log, 1, 6, 30).len(), 24, "{range:?}"),
+            Err(error) => {
+                assert!(matches!(error, Error::Corrupt { .. }), "{range:?}: {error}");
+                assert!(std::fs::read(&copy).unwrap() == damaged, "{range:?} was changed");
+                if range.start >= 1024 {
+                    assert!(error.to_string().contains("if there is no other replica, remove"), "{error}");
+                    std::fs::remove_file(marker).unwrap();
+                    assert!(open().unwrap().find(RegionId(1)).unwrap().is_some());
+                }
+            }
+        }
+    }
 }
 
 const SMALL_FILES: LogConfig = LogConfig {

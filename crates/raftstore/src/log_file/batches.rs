@@ -9,26 +9,26 @@
 //! Checksums are little endian, the numbers in a footer are varints, and the others are big endian.
 
 use std::fs::File;
-use std::io::{self, BufReader, Read};
+use std::io::{self, BufReader, Read, Seek as _};
 use std::ops::Range;
 use std::path::Path;
 
 use protobuf::Message;
 use raft::eraftpb::Entry;
 
+use super::sectors::{Layout, Reader, SECTOR_BYTES};
 use super::{HEAD_BYTES_MAX, Name};
 
 const MAGIC_BYTES: usize = 53;
 const HEAD_BYTES: usize = 16;
 const CHECKSUM_BYTES: usize = 4;
-/// The unit that a disk writes atomically.
-const SECTOR_BYTES: usize = 512;
 const BUFFER_BYTES: usize = 256 << 10;
 
 /// A batch with an intact footer.
 pub struct Batch<'a> {
     /// Its position in the file.
     pub offset: u64,
+    layout: Layout,
     signature: u32,
     /// With their checksum.
     entries: &'a [u8],
@@ -53,12 +53,14 @@ pub enum Item<'a> {
 
 /// Visits the batches that the crate would recover from a file: those before the first invalid header or footer.
 pub fn read(dir: &Path, name: Name, mut visit: impl FnMut(&Batch<'_>)) -> io::Result<()> {
-    let file = File::open(dir.join(name.to_string()))?;
-    let len = file.metadata()?.len();
+    let mut file = File::open(dir.join(name.to_string()))?;
+    let layout = name.layout(&mut file)?.unwrap_or(Layout::Plain);
+    let len = layout.data_bytes(&mut file)?;
+    file.rewind()?;
     if len <= HEAD_BYTES_MAX {
         return Ok(());
     }
-    let mut input = BufReader::with_capacity(BUFFER_BYTES, file);
+    let mut input = BufReader::with_capacity(BUFFER_BYTES, Reader::new(file, layout));
     input.seek_relative(MAGIC_BYTES as i64)?;
     let (mut offset, signature) = match read_number(&mut input)? {
         // The crate falls back to this version in a file whose header was lost.
@@ -78,6 +80,7 @@ pub fn read(dir: &Path, name: Name, mut visit: impl FnMut(&Batch<'_>)) -> io::Re
         let Some(footer) = verify(footer, signature) else { break };
         visit(&Batch {
             offset,
+            layout,
             signature,
             entries,
             footer,
@@ -109,11 +112,11 @@ impl Batch<'_> {
         Entry::parse_from_bytes(self.entries.get(position)?).ok()
     }
 
-    /// Returns true if the entries have a sector of zeros, which is how a new file shows a lost write.
+    /// Returns true if the entries have a sector of zeros, which is how a new, plain file shows a lost write.
     pub fn has_hole(&self) -> bool {
         let start = self.offset as usize + HEAD_BYTES;
         let aligned = self.entries.get(start.next_multiple_of(SECTOR_BYTES) - start..);
-        aligned.unwrap_or_default().as_chunks().0.contains(&[0; SECTOR_BYTES])
+        self.layout == Layout::Plain && aligned.unwrap_or_default().as_chunks().0.contains(&[0; SECTOR_BYTES])
     }
 
     /// Returns the changes with their regions.

@@ -8,6 +8,7 @@ use axum::Router;
 use base::{ClusterLevel, SharedLevel};
 use engine::Engine;
 use kv_server::pd_client::{PdLink, deadline};
+use raftstore::log::EngineLog;
 use raftstore::store;
 use tracing::{debug, info, warn};
 
@@ -23,11 +24,12 @@ pub struct LevelFollower {
     level: SharedLevel,
     link: Arc<dyn PdLink>,
     engine: Arc<dyn Engine>,
+    log: Arc<EngineLog>,
 }
 
 impl LevelFollower {
     /// Loads the level. Call it after PD has accepted the store, and before the store serves requests.
-    pub async fn start(link: Arc<dyn PdLink>, engine: Arc<dyn Engine>) -> anyhow::Result<LevelFollower> {
+    pub async fn start(link: Arc<dyn PdLink>, engine: Arc<dyn Engine>, log: Arc<EngineLog>) -> anyhow::Result<LevelFollower> {
         let recorded = store::read_level(&*engine)?;
         let current = link.cluster_level(deadline()).await.context("get the cluster level")?;
         current.check_floor("the cluster")?;
@@ -35,11 +37,17 @@ impl LevelFollower {
             warn!(%current, %recorded, "PD has lost the cluster level; run `ferrite ctl upgrade finish`");
         }
         let level = SharedLevel::default();
-        let follower = LevelFollower { level, link, engine };
+        let follower = LevelFollower {
+            level,
+            link,
+            engine,
+            log,
+        };
         if recorded < current {
             follower.record(current).await?;
+        } else {
+            follower.adopt(recorded).await?;
         }
-        follower.level.raise(recorded);
         Ok(follower)
     }
 
@@ -73,8 +81,15 @@ impl LevelFollower {
         );
         let engine = self.engine.clone();
         blocking(move || store::raise_level(&*engine, level).context("record the cluster level")).await?;
-        self.level.raise(level);
         info!(%level, "the store has recorded the cluster level");
+        self.adopt(level).await
+    }
+
+    /// Starts to use a level that is durable.
+    async fn adopt(&self, level: ClusterLevel) -> anyhow::Result<()> {
+        let log = self.log.clone();
+        blocking(move || log.adopt_level(level).context("start a Raft log file in the new format")).await?;
+        self.level.raise(level);
         Ok(())
     }
 }

@@ -48,6 +48,7 @@ fn truncate_torn_tail(dir: &Path, name: Name, marker: &SyncedMarker, mut on_sync
         }
     })?;
     let Some(offset) = end else { return Ok(()) };
-    tracing::info!(file = %name, offset, "truncating the raft log");
-    File::options().write(true).open(dir.join(name.to_string()))?.set_len(offset)
+    let mut file = File::options().read(true).write(true).open(dir.join(name.to_string()))?;
+    let size = marker.prepare_cut(name, &mut file, offset)?;
+    file.set_len(size)
 }

@@ -125,12 +125,8 @@ impl EngineLog {
 
     fn replace_files(&self) -> Result<()> {
         let manager = self.engine.purge_manager();
-        // A failed write must not be followed by the crate's own, which would panic.
-        self.sync()?;
-        let writing = self.writing.write();
+        let writing = self.start_file()?;
         let epoch = self.keyring.epoch();
-        // This only starts a new file, and preserves the deletions of regions.
-        manager.must_rewrite_append_queue(None, Some(1));
         let last_old = [
             (LogQueue::Append, self.engine.file_span(LogQueue::Append).1 - 1),
             (LogQueue::Rewrite, self.engine.file_span(LogQueue::Rewrite).1),

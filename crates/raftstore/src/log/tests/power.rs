@@ -122,9 +122,14 @@ fn contents(log: &dyn RaftLog) -> Contents {
 
 /// Checks that each cut during `operation` leaves a prefix of its writes, which includes all synced ones.
 fn check_cuts(keys: fn(&Path) -> Keyring, operation: impl FnOnce(&mut Writer<'_>) + Send) {
+    check_cuts_at(ClusterLevel::NEWEST, keys, operation);
+}
+
+fn check_cuts_at(level: ClusterLevel, keys: fn(&Path) -> Keyring, operation: impl FnOnce(&mut Writer<'_>) + Send) {
     let open = |dir: &Path| {
         let keyring = keys(dir);
         let log = EngineLog::open_with(&dir.join("log"), &TINY_FILES, unexpected(), Default::default(), pausing_sync).unwrap();
+        log.adopt_level(level).unwrap();
         (log.with_keyring(keyring.clone()), keyring)
     };
     let (dir, mut history) = (tempfile::tempdir().unwrap(), vec![Contents::new()]);
@@ -164,19 +169,33 @@ fn the_first_start_and_new_files_survive_cuts() {
 
 #[test]
 fn purges_and_recycled_files_survive_cuts() {
-    check_cuts(plain, |writer| {
-        for (round, files) in [8, 4, 4].into_iter().enumerate() {
-            (1..5).for_each(|region| writer.append(region, 5000, false));
-            writer.compact(2, false);
-            writer.fill_files(files);
-            // These unsynced writes replace records in the files that the purge deletes.
-            writer.write(2, false, |_, state, last| state.commit = last);
-            if round > 0 {
-                writer.compact(3, false);
-                writer.reset(4);
+    for level in [ClusterLevel::OLDEST, ClusterLevel::NEWEST] {
+        check_cuts_at(level, plain, |writer| {
+            for (round, files) in [8, 4, 4].into_iter().enumerate() {
+                (1..5).for_each(|region| writer.append(region, 5000, false));
+                writer.compact(2, false);
+                writer.fill_files(files);
+                // These unsynced writes replace records in the files that the purge deletes.
+                writer.write(2, false, |_, state, last| state.commit = last);
+                if round > 0 {
+                    writer.compact(3, false);
+                    writer.reset(4);
+                }
+                writer.log.purge().unwrap();
             }
-            writer.log.purge().unwrap();
-        }
+        });
+    }
+}
+
+/// Plain files wait to be recycled when the level rises, and their old contents are no sectors.
+#[test]
+fn a_rise_of_the_level_survives_cuts() {
+    check_cuts_at(ClusterLevel::OLDEST, plain, |writer| {
+        writer.fill_files(8);
+        writer.log.purge().unwrap();
+        writer.append(1, 5000, false);
+        writer.log.adopt_level(ClusterLevel::NEWEST).unwrap();
+        (0..12_u64).for_each(|n| writer.append(1, 6000, n.is_multiple_of(5)));
     });
 }
 
