@@ -157,7 +157,7 @@ impl BackupService {
             version: storage::raw::api::wire_version(self.parts.api).into(),
             stale: false,
             now,
-            wall: runtime::wall(),
+            wall: self.parts.txn.expiry_clock().time_at(now),
             deadline: now + REGION_TIMEOUT,
         };
         Ok((call, span))

@@ -39,7 +39,7 @@ use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 use std::sync::{Arc, PoisonError, RwLock};
 
 use crate::clock_map::{Jump, STEP_CLOCK_MS, STEP_TS_MS};
-use crate::{ClockMap, Ts, WallTime};
+use crate::{ClockMap, MonoTime, Ts, WallTime, runtime};
 
 /// The limit of an expiry and of a TTL, which is more than 2,000 years.
 pub const SECONDS_MAX: u64 = 1 << 36;
@@ -79,6 +79,8 @@ struct Shared {
     /// From this millisecond on, a timestamp's time is its physical part.
     caught_up_ms: AtomicU64,
     clock: RwLock<ExpiryClock>,
+    /// The time of the last observed timestamp, less the monotonic clock at its arrival. It wraps, and is zero before the first.
+    origin_ms: AtomicU64,
 }
 
 impl Expiry {
@@ -237,6 +239,22 @@ impl SharedExpiryClock {
             return WallTime(ts.physical_ms());
         }
         self.0.clock.read().unwrap_or_else(PoisonError::into_inner).time_of(ts)
+    }
+
+    /// Sets the clock by a timestamp that has arrived from PD at `now`.
+    pub fn observe(&self, ts: Ts, now: MonoTime) {
+        self.0
+            .origin_ms
+            .store(self.time_of(ts).0.wrapping_sub(now.0 / 1_000_000), SeqCst);
+    }
+
+    /// Returns the cluster's time at `now`, by which raw keys expire. It is this machine's only before the first timestamp.
+    #[inline]
+    pub fn time_at(&self, now: MonoTime) -> WallTime {
+        match self.0.origin_ms.load(SeqCst) {
+            0 => runtime::wall(),
+            origin_ms => WallTime(origin_ms.wrapping_add(now.0 / 1_000_000)),
+        }
     }
 
     /// Returns the last timestamp at which `expiry` has not passed.

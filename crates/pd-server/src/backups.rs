@@ -83,7 +83,7 @@ impl BackupSchedules for ScheduleService {
         let backups = self.serve(call.get_ref().cluster_id, Request::Backups).await?;
         Ok(Response::new(ListResponse {
             backups: Some(Arc::unwrap_or_clone(backups)),
-            now_ms: WallTime::now().0,
+            now_ms: self.0.time().0,
         }))
     }
 

@@ -15,6 +15,10 @@ base::injected_bugs! {
         IdsNotReserved = "pd-ids-not-reserved",
         /// A member's removal is acknowledged while the remaining members may still need its vote.
         RemovalNotConfirmed = "pd-removal-not-confirmed",
+        /// A leader's timestamps follow its own clock, whatever the other members' clocks show.
+        OwnClockTrusted = "pd-own-clock-trusted",
+        /// A new leader issues timestamps from the bound on at once, which skips time.
+        ElectionSkipsTime = "pd-election-skips-time",
         /// Each reservation of ids covers only the oldest waiting request.
         IdsNotBatched = "pd-ids-not-batched",
     }

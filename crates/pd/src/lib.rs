@@ -22,12 +22,12 @@
 //!
 //! # Example: timestamps across a leader change
 //!
-//! 1. Member A leads, and its clock reads 10,000 ms. It commits `ReserveTso { bound_ms: 13_000 }`.
+//! 1. Member A leads, and its clock reads 10,000 ms. It commits `ReserveTso { bound_ms: 12_000 }`.
 //! 2. A client requests two timestamps. A issues `(10_000, 0)` and `(10_000, 1)` from memory, because both are below the bound.
 //! 3. A is cut off from the other members. Its lease expires before they can elect a leader, so it stops issuing timestamps.
-//! 4. Member B is elected. Its clock is slow and reads 9,000 ms. B does not know which timestamps A issued, but it has applied
-//!    the bound, so it starts at 13,000 ms.
-//! 5. The next request waits until B has committed `ReserveTso { bound_ms: 16_000 }`. It then gets `(13_000, 0)`, which is
+//! 4. Member B is elected at 11,500 ms. It does not know which timestamps A issued, but it has applied the bound. So it waits
+//!    until 12,000 ms, and starts there.
+//! 5. The next request waits until B has committed `ReserveTso { bound_ms: 14_000 }`. It then gets `(12_000, 0)`, which is
 //!    greater than every timestamp that A could have issued.
 //!
 //! # Layout
@@ -38,7 +38,7 @@
 //! |---|---|
 //! | [`etcd`], [`tokens`], [`upgrade`], [`metrics`], [`injected_bugs`] | Self-contained parts, including the etcd store |
 //! | `error` | [`Error`] |
-//! | [`cluster`], [`tso`] | Regions, stores, links, labels, placement rules and keyspaces; timestamps |
+//! | [`cluster`], [`agreed_time`], [`tso`] | Regions, stores, links, labels, placement rules and keyspaces; the time; timestamps |
 //! | [`gc`], [`schedule`], [`backups`], [`role`] | GC policy; operators and schedulers; backup schedules; primary or standby |
 //! | [`request`], [`wire`] | Requests and replies; the wire form of heartbeats and operators |
 //! | [`state`] | The replicated state |
@@ -56,6 +56,7 @@
 //! `Machine`, `Oracle` and `Group` are pure: they use no threads, I/O or clocks. [`shell`] runs them on threads and files,
 //! and the simulator runs them under virtual time. The `pd-server` crate provides the gRPC and HTTP APIs.
 
+pub mod agreed_time;
 pub mod backups;
 pub mod cluster;
 mod error;

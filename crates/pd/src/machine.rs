@@ -371,6 +371,7 @@ impl<T> Machine<T> {
                 command,
             } => self.on_committed(now, index, proposal, command.as_ref(), effects),
             LogEvent::Restored { index, state } => self.on_restored(index, *state, effects),
+            LogEvent::HandedOver { .. } => {}
             LogEvent::Leads => self.on_became_leader(now, wall, effects),
             LogEvent::Follows { leader } => self.on_became_follower(leader, effects),
             LogEvent::Lease { until } => self.on_lease(now, wall, until, effects),

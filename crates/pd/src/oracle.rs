@@ -17,15 +17,15 @@
 //!
 //! # Example
 //!
-//! 1. At 10,000 ms the bound is 13,000, and the machine starts a step that takes five seconds.
-//! 2. At 11,600 ms the oracle proposes the bound 14,600. It sees the commit, and goes on issuing timestamps.
+//! 1. At 10,000 ms the bound is 12,000, and the machine starts a step that takes five seconds.
+//! 2. At 11,100 ms the oracle proposes the bound 13,100. It sees the commit, and goes on issuing timestamps.
 //! 3. At 15,000 ms the machine applies the bounds that were committed meanwhile.
 
 use std::collections::VecDeque;
 
 use base::{ClockMap, MonoTime, Ts, WallTime};
-use proto::ferrite_pd::ReserveTso;
 use proto::ferrite_pd::command::Kind as Command;
+use proto::ferrite_pd::{GroupMessage, ReserveTso};
 
 use crate::Error;
 use crate::gc::clock::gap_between;
@@ -55,6 +55,8 @@ pub struct Oracle<T> {
     assigned: VecDeque<(T, u32, Ts)>,
     last_proposal: ProposalId,
     was_refused: bool,
+    /// From [`LogEvent::HandedOver`].
+    handed_over_ms: Option<u64>,
 }
 
 /// The part of the replicated state that timestamps depend on.
@@ -93,6 +95,7 @@ impl<T> Oracle<T> {
             assigned: VecDeque::new(),
             last_proposal: ProposalId(PROPOSALS_FROM),
             was_refused: false,
+            handed_over_ms: None,
         }
     }
 
@@ -114,8 +117,13 @@ impl<T> Oracle<T> {
                 LogEvent::Leads => {
                     (self.leads, self.lease_until) = (true, MonoTime::default());
                     self.tso = Tso::new(self.committed.bound_ms, self.committed.clock_map.jumps());
-                    self.tso.maybe_pause(now, wall, &self.committed.clock_map);
+                    match self.handed_over_ms.take() {
+                        Some(next_ms) => self.tso.resume_at(next_ms),
+                        None if injected_bugs::on(Bug::ElectionSkipsTime) => {}
+                        None => self.tso.maybe_pause(now, wall),
+                    }
                 }
+                LogEvent::HandedOver { next_ms } => self.handed_over_ms = Some(*next_ms),
                 LogEvent::Follows { .. } => {
                     self.leads = false;
                     let waiting = self.take_waiting().into_iter();
@@ -143,6 +151,26 @@ impl<T> Oracle<T> {
             self.committed.clock_map = state.clock_map.clone();
             self.committed.safe_point = state.gc.lowest_gc_safe_point();
         }
+    }
+
+    /// Completes a message for which [`Group::ends_term`](crate::group::Group::ends_term) holds. The oracle must have the events of
+    /// the same step.
+    pub fn hand_over(&self, message: &mut GroupMessage) {
+        if self.leads && self.lease_until == MonoTime::default() {
+            message.tso_next_ms = self.tso.next_ms();
+        }
+    }
+
+    /// Returns the unused part of the bound, so that the next leader need not wait for it. The oracle must serve no further request,
+    /// and the proposal is valid only until the group's next step.
+    pub fn last_proposal(&self) -> Option<Proposal> {
+        let command = Command::ReserveTso(ReserveTso {
+            bound_ms: self.tso.next_ms(),
+            is_final: true,
+            ..ReserveTso::default()
+        });
+        let id = ProposalId(self.last_proposal.0 + 1);
+        self.is_ready().then_some(Proposal { id, command })
     }
 
     /// Removes and returns all waiting callers. The oracle will not reply to them.
@@ -222,7 +250,7 @@ impl<T> Oracle<T> {
         match command {
             Some(Command::Init(_)) => committed.is_initialized = true,
             Some(Command::ReserveTso(reserve)) => {
-                committed.bound_ms = committed.bound_ms.max(reserve.bound_ms);
+                committed.bound_ms = tso::bound_after(committed.bound_ms, reserve);
                 // After `Leads`, every bound is this leader's own. Before it, the `Tso` is unused and will be replaced.
                 self.tso.on_bound(committed.bound_ms);
                 if !reserve.jumps.is_empty() {
@@ -243,7 +271,12 @@ impl<T> Oracle<T> {
         {
             let gap = gap_between(self.committed.bound_ms, bound_ms);
             let jumps = tso::encode_jumps(self.tso.unrecorded());
-            let command = Command::ReserveTso(ReserveTso { bound_ms, gap, jumps });
+            let command = Command::ReserveTso(ReserveTso {
+                bound_ms,
+                gap,
+                jumps,
+                is_final: false,
+            });
             self.last_proposal.0 += 1;
             let id = self.last_proposal;
             effects.propose.push(Proposal { id, command });

@@ -10,7 +10,8 @@
 //! Raft retransmits them. The queues between the threads contain only what those requests and messages produce, so they are
 //! bounded too. A request whose caller has stopped waiting is skipped, so retries do not queue behind their own predecessors.
 
-pub mod events;
+pub mod clock;
+mod events;
 mod inline;
 mod timestamps;
 mod writer;
@@ -27,6 +28,7 @@ use parking_lot::{Condvar, Mutex};
 use proto::ferrite_pd::{self as record, GroupBatch, GroupMessage};
 
 pub use self::inline::InlinePd;
+use crate::agreed_time::AgreedTime;
 use crate::machine::{Effects, Event, HeartbeatRequest, Machine, Options, Status};
 use crate::raft::group::{self, Group, NumberedWrite, TICK};
 use crate::raft::log::file::FileLog;
@@ -115,6 +117,11 @@ impl Handle {
         self.inbox.is_forked.load(Ordering::Relaxed)
     }
 
+    /// Returns the [agreed time](crate::agreed_time). Whatever expires or deletes data must use it instead of this machine's clock.
+    pub fn time(&self) -> WallTime {
+        self.inbox.clock.read().1
+    }
+
     /// Returns this member's current Raft term.
     pub fn term(&self) -> u64 {
         self.inbox.term.load(Ordering::Relaxed)
@@ -180,7 +187,7 @@ impl Handle {
 
     fn submit_for(&self, caller: Option<Weak<()>>, request: Request, callback: Callback) {
         if request.is_for_oracle() {
-            return self.inbox.timestamps.submit(request, callback);
+            return self.inbox.timestamps.submit(&self.inbox.clock, request, callback);
         }
         if matches!(request, Request::Members) {
             return callback(self.inbox.members());
@@ -229,6 +236,7 @@ impl Pd {
         let snapshot = &log.stored().snapshot;
         let machine = Machine::new(options, State::from_record(snapshot.state.clone()), snapshot.position.index);
         let group = Group::new(log.stored(), seed, MonoTime::now());
+        let time = AgreedTime::new(identity.member.0, MonoTime::now(), WallTime::now());
         // Bounded by `IN_FLIGHT_MAX` and `MESSAGES_MAX`, as the module documentation explains.
         let (tasks, queue) = mpsc::channel();
         let inbox = handle.inbox.clone();
@@ -240,6 +248,7 @@ impl Pd {
         let (writes, log_thread) = writer::start(log, inbox.clone(), tasks);
         let raft = RaftThread {
             group,
+            time,
             writes,
             transport,
             fatal,
@@ -275,6 +284,7 @@ impl Drop for Pd {
 struct Inbox {
     driver: Mutex<Option<Driver>>,
     timestamps: timestamps::Timestamps,
+    clock: clock::Clock,
     queue: Mutex<Queue>,
     filled: Condvar,
     report_listeners: Mutex<Vec<ReportListener>>,
@@ -349,7 +359,8 @@ impl Inbox {
     }
 
     fn push_log(&self, events: Vec<LogEvent>) {
-        self.timestamps.on_log(events, |events| self.queue.lock().log.extend(events));
+        self.timestamps
+            .on_log(&self.clock, events, |events| self.queue.lock().log.extend(events));
         self.filled.notify_one();
     }
 
@@ -456,6 +467,7 @@ impl Driver {
         });
         let applied = self.machine.applied();
         let events = log.into_iter().map(Event::Log).chain(requests);
+        let (now, time) = inbox.clock.read();
         let Effects {
             propose,
             mut reply,
@@ -464,7 +476,7 @@ impl Driver {
             snapshot,
             transfer,
             status_changed,
-        } = self.machine.step(MonoTime::now(), WallTime::now(), events);
+        } = self.machine.step(now, time, events);
         if self.machine.applied() > applied {
             inbox.timestamps.on_applied(&self.machine);
         }
@@ -519,6 +531,7 @@ fn run_machine(inbox: &Inbox) {
 /// The thread `pd-raft`.
 struct RaftThread<T> {
     group: Group,
+    time: AgreedTime,
     writes: mpsc::Sender<NumberedWrite>,
     transport: T,
     fatal: Fatal,
@@ -546,6 +559,8 @@ impl<T: Transport> RaftThread<T> {
             events::on_step(old, (self.group.role(), self.group.term()));
             self.inbox.term.store(self.group.term(), Ordering::Relaxed);
             self.inbox.is_forked.store(self.group.is_forked(), Ordering::Relaxed);
+            self.time.update(MonoTime::now(), WallTime::now(), &self.group.voters());
+            self.inbox.clock.set(self.time.origin());
             self.execute(step)?;
             if stops {
                 return Ok(());
@@ -579,6 +594,9 @@ impl<T: Transport> RaftThread<T> {
                 if let Some(from) = from.filter(|_| !from_url.is_empty()) {
                     self.sender_urls.insert(from.id, from_url);
                 }
+                messages
+                    .iter()
+                    .for_each(|message| self.time.on_message(MonoTime::now(), message));
                 events.extend(messages.into_iter().map(|message| group::Event::Message(Box::new(message))));
             }
             Task::Written(number, messages) => {
@@ -586,7 +604,12 @@ impl<T: Transport> RaftThread<T> {
                 events.extend((number > 0).then_some(group::Event::Persisted { number }));
             }
             Task::WriteFailed(error) => return Err(error),
-            Task::Stop => {}
+            // The other events may end the term.
+            Task::Stop => {
+                let last = Vec::from_iter(self.inbox.timestamps.take_last_proposal());
+                events.retain(|event| !matches!(event, group::Event::Propose(_)));
+                events.insert(0, group::Event::Propose(last));
+            }
         }
         Ok(())
     }
@@ -623,7 +646,11 @@ impl<T: Transport> RaftThread<T> {
             return;
         }
         let mut by_receiver: BTreeMap<u64, Vec<GroupMessage>> = BTreeMap::new();
-        for message in messages {
+        for mut message in messages {
+            message.clock_ms = WallTime::now().0;
+            if self.group.ends_term(&message) {
+                self.inbox.timestamps.hand_over(&mut message);
+            }
             let to = message.raft.as_ref().and_then(|raft| raft.to).map_or(0, |peer| peer.id);
             by_receiver.entry(to).or_default().push(message);
         }

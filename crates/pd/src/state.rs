@@ -303,7 +303,7 @@ impl State {
         if let Some(gap) = command.gap.filter(|gap| gap.to_ms > self.tso_bound_ms) {
             self.gc.skip_time(gap);
         }
-        self.tso_bound_ms = self.tso_bound_ms.max(command.bound_ms);
+        self.tso_bound_ms = tso::bound_after(self.tso_bound_ms, command);
         if !command.jumps.is_empty() {
             self.record_jumps(tso::decode_jumps(&command.jumps));
         }

@@ -4,7 +4,7 @@
 const LAYERS: [&[&str]; 10] = [
     &["etcd", "tokens", "upgrade", "metrics", "injected_bugs", "MemberId"],
     &["error"],
-    &["cluster", "tso"],
+    &["agreed_time", "cluster", "tso"],
     &["gc", "schedule", "backups", "role"],
     &["request", "wire"],
     &["state"],

@@ -8,7 +8,7 @@
 //! # Rule
 //!
 //! The leader makes a *bound* durable, [`BOUND_AHEAD_MS`] ahead, and issues timestamps from memory only below it. After a restart
-//! or an election, the new leader starts at the durable bound. The clock can move timestamps forward, but never back.
+//! or an election, the new leader starts at the durable bound. The [time](crate::agreed_time) can move timestamps forward, but never back.
 //!
 //! # Why it is safe
 //!
@@ -25,34 +25,35 @@
 //!
 //! # Jumps
 //!
-//! The TSO compares each timestamp's time in the [`ClockMap`] with the clock. If they differ, or if the TSO is raised, it notes
+//! The TSO compares each timestamp's time in the [`ClockMap`](base::ClockMap) with the clock. If they differ, or if the TSO is raised, it notes
 //! a [`Jump`], which the next bound makes durable. No request waits for that. But a jump beyond the bound is durable before its
 //! first timestamp, and a new leader notes a jump of its own if a smaller one was lost.
 //!
-//! # Elections after a break
+//! # Elections
 //!
-//! While the lead of a break lasts, the [`ExpiryClock`] assumes the rate of 7/8, so the clock never catches up with the
-//! timestamps that an election skips. The TSO cannot run slower, because stores and `ferrite ctl` rely on that rate. Instead, a
-//! new leader [pauses](Tso::maybe_pause) before its first timestamp if that would expire keys more than 5 s early. It reserves
-//! no bound meanwhile, so an election during the pause skips nothing.
+//! Keys expire by timestamps, so a new leader must not skip the time up to the bound. It [pauses](Tso::maybe_pause) until the
+//! timestamps would have reached the bound anyway. It reserves no bound meanwhile, so an election during the pause adds nothing.
+//!
+//! Only a crash needs that pause, and the election has used up most of it. A leader that transfers its leadership or stops says
+//! which timestamp is [next](Tso::next_ms).
 //!
 //! # Example
 //!
-//! 1. At 10,000 ms, A commits the bound 13,000 and issues `(10_000, 0)`.
-//! 2. A crashes. B is elected, and its clock reads 9,000 ms.
-//! 3. B starts at 13,000, commits the bound 16,000, and issues `(13_000, 0)`.
+//! 1. At 10,000 ms, A commits the bound 12,000 and issues `(10_000, 0)`.
+//! 2. A crashes, and B is elected at 11,500 ms.
+//! 3. At 12,000 ms, B commits the bound 14,000, and issues `(12_000, 0)`.
 
 use std::time::Duration;
 
 use base::clock_map::{Jump, JumpCause, STEP_CLOCK_MS, STEP_TS_MS};
-use base::expiry::ExpiryClock;
-use base::{ClockMap, MonoTime, Ts, WallTime};
+use base::{MonoTime, Ts, WallTime};
 use proto::ferrite_clock;
+use proto::ferrite_pd::ReserveTso;
 
 use crate::Error;
 
-/// How far ahead of the last timestamp the bound is reserved. Also the largest gap that a restart leaves.
-pub const BOUND_AHEAD_MS: u64 = 3_000;
+/// How far ahead of the last timestamp the bound is reserved. Also about the longest pause after a crash.
+pub const BOUND_AHEAD_MS: u64 = 2_000;
 /// The bound is renewed when less than this is left, so that requests do not wait for a slow disk.
 const BOUND_LEFT_MIN_MS: u64 = BOUND_AHEAD_MS / 2;
 /// The number of timestamps in one millisecond, which also limits a batch.
@@ -66,8 +67,6 @@ pub(crate) const RECOVERY_SKIP_MS: u64 = 3_600_000;
 const DRIFT_MS_MAX: u64 = 100;
 /// While this many jumps wait for the log, further drift is not noted and raises are rejected.
 const UNRECORDED_MAX: usize = 16;
-/// How early elections may expire keys while the lead of a break lasts. One election stays below it, and so needs no pause.
-const EARLY_MS_MAX: u64 = 5_000;
 /// The longest pause, which matters if the clock was set back. It covers the time that one election skips.
 const PAUSE_MS_MAX: u64 = 3_500;
 const _: () = assert!(PAUSE_MS_MAX * STEP_TS_MS > BOUND_AHEAD_MS * STEP_CLOCK_MS);
@@ -108,12 +107,20 @@ impl Tso {
         }
     }
 
-    /// Delays the first timestamp if it would expire keys too early after a break in `map`. A new leader calls this once.
-    pub fn maybe_pause(&mut self, now: MonoTime, wall: WallTime, map: &ClockMap) {
-        let expiry_ms = ExpiryClock::new(map).time_of(Ts::compose(self.physical_ms, 0)).0;
-        let has_lead = expiry_ms < self.physical_ms;
-        let pause_ms = expiry_ms.saturating_sub(wall.0 + EARLY_MS_MAX).min(PAUSE_MS_MAX);
-        self.paused_until = (has_lead && pause_ms > 0).then(|| now + Duration::from_millis(pause_ms));
+    /// Delays the first timestamp until its time has come. A new leader calls this or [`Tso::resume_at`] once.
+    pub fn maybe_pause(&mut self, now: MonoTime, wall: WallTime) {
+        let pause_ms = self.mapped_ms().saturating_sub(wall.0).min(PAUSE_MS_MAX);
+        self.paused_until = (pause_ms > 0).then(|| now + Duration::from_millis(pause_ms));
+    }
+
+    /// Continues after the previous leader, which has ended with this [`Tso::next_ms`].
+    pub fn resume_at(&mut self, next_ms: u64) {
+        self.physical_ms = self.physical_ms.min(next_ms);
+    }
+
+    /// Returns a millisecond above all timestamps so far, including those of earlier leaders.
+    pub fn next_ms(&self) -> u64 {
+        self.physical_ms + 1
     }
 
     /// Issues `count` timestamps of one millisecond, and returns the last, as the wire protocol does. `count` must be in
@@ -208,10 +215,15 @@ impl Tso {
         let unused_ms = self.physical_ms + 1;
         self.advance(now, wall);
         let physical_ms = self.physical_ms;
-        let mapped_ms = self.last_jump.map_or(physical_ms, |jump| jump.time_of_ms(physical_ms).0);
-        if mapped_ms.abs_diff(wall.0) > DRIFT_MS_MAX && self.unrecorded.len() < UNRECORDED_MAX {
+        if self.mapped_ms().abs_diff(wall.0) > DRIFT_MS_MAX && self.unrecorded.len() < UNRECORDED_MAX {
             self.note_jump(unused_ms.min(physical_ms), wall, JumpCause::Clock);
         }
+    }
+
+    /// Returns the time that the last jump predicts for the next timestamp.
+    fn mapped_ms(&self) -> u64 {
+        self.last_jump
+            .map_or(self.physical_ms, |jump| jump.time_of_ms(self.physical_ms).0)
     }
 
     fn note_jump(&mut self, from_ms: u64, time: WallTime, cause: JumpCause) {
@@ -240,6 +252,15 @@ impl Tso {
     }
 }
 
+/// Returns the durable bound once `command` is applied to `bound_ms`.
+pub fn bound_after(bound_ms: u64, command: &ReserveTso) -> u64 {
+    if command.is_final {
+        bound_ms.min(command.bound_ms)
+    } else {
+        bound_ms.max(command.bound_ms)
+    }
+}
+
 /// Converts jumps to their stored form.
 pub fn encode_jumps(jumps: &[Jump]) -> Vec<ferrite_clock::Jump> {
     let encode = |jump: &Jump| ferrite_clock::Jump {
@@ -251,7 +272,7 @@ pub fn encode_jumps(jumps: &[Jump]) -> Vec<ferrite_clock::Jump> {
     jumps.iter().map(encode).collect()
 }
 
-/// Converts jumps from their stored form. [`ClockMap::new`] validates them.
+/// Converts jumps from their stored form. [`ClockMap::new`](base::ClockMap::new) validates them.
 pub fn decode_jumps(jumps: &[ferrite_clock::Jump]) -> Vec<Jump> {
     let decode = |jump: &ferrite_clock::Jump| Jump {
         from_ms: jump.from_ms,
@@ -354,10 +375,10 @@ mod tests {
     fn the_bound_is_renewed_while_half_of_it_is_left() {
         let mut tso = Tso::new(0, &[]);
         must_grant(&mut tso, 10_000, 1);
-        assert!(tso.grant(START, WallTime(11_400), 1).is_some());
+        assert!(tso.grant(START, WallTime(10_900), 1).is_some());
         assert_eq!(tso.take_due_bound(), None);
-        assert!(tso.grant(START, WallTime(11_600), 1).is_some());
-        assert_eq!(tso.take_due_bound(), Some(11_600 + BOUND_AHEAD_MS));
+        assert!(tso.grant(START, WallTime(11_100), 1).is_some());
+        assert_eq!(tso.take_due_bound(), Some(11_100 + BOUND_AHEAD_MS));
     }
 
     #[test]

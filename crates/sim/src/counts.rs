@@ -320,6 +320,7 @@ const MEMBERS: [&str; 14] = [
     "pd_pause",
     "pd_partition",
     "pd_clock_jump",
+    "pd_timestamps_handed_over",
     "pd_transfer_requested",
     "pd_forgot_leader",
     "pd_replaced",

@@ -1,8 +1,9 @@
 //! Simulates a PD cluster without stores. Three members run under network, disk and clock faults, and are removed and replaced.
 //! Clients request timestamps and ids from any of them.
 //!
-//! The run checks that timestamps increase in real-time order across all members, and that no id is allocated twice. After
-//! healing, there must be a leader, and all members must have the same state.
+//! The run checks that timestamps increase in real-time order across all members, and that no id is allocated twice. In
+//! half of the seeds only one clock is ever wrong, and no timestamp may be ahead of the true time, which would expire keys early.
+//! After healing, there must be a leader, and all members must have the same state.
 
 mod clients;
 
@@ -11,13 +12,14 @@ use std::time::Duration;
 
 use history::History;
 use history::check;
-use pd::{Request, State};
+use pd::agreed_time::TOLERANCE_MS;
+use pd::{Reply, Request, State};
 
 use self::clients::{Client, RequestKind};
 use crate::counts::Counts;
 use crate::disk::DiskOptions;
 use crate::network::{Network, NetworkOptions, Node};
-use crate::placement::{BEGIN, Members, Message, Out, Timer};
+use crate::placement::{BEGIN, Members, Message, Out, Timer, true_wall};
 use crate::queue::Queue;
 use crate::rng::Rng;
 use crate::run::{FailureReport, Report, Task};
@@ -47,6 +49,8 @@ struct World {
     history: History,
     ids: BTreeMap<u64, u64>,
     duplicate_id: Option<u64>,
+    /// How far a timestamp has been ahead of the true time.
+    ahead_ms_max: u64,
     counts: Counts,
     trace: Trace,
     rng: Rng,
@@ -96,7 +100,9 @@ impl World {
     fn new(seed: u64, tracing: Tracing) -> World {
         let mut rng = Rng::stream(seed, "world of members");
         let (disks, options, mut out) = (disk_options(&mut rng), network_options(&mut rng), Out::default());
-        let members = Members::new(seed, MEMBERS, &disks, Duration::ZERO, &State::default(), &mut out);
+        let mut members = Members::new(seed, MEMBERS, &disks, Duration::ZERO, &State::default(), &mut out);
+        let mut clocks = Rng::stream(seed, "wrong clocks");
+        members.only_wrong_clock = clocks.chance(0.5).then(|| clocks.between(1, MEMBERS));
         let mut world = World {
             queue: Queue::starting_at(BEGIN),
             network: Network::new(Rng::stream(seed, "network"), options),
@@ -105,6 +111,7 @@ impl World {
             history: History::new(),
             ids: BTreeMap::new(),
             duplicate_id: None,
+            ahead_ms_max: 0,
             counts: Counts::default(),
             trace: Trace::new(tracing),
             rng,
@@ -156,6 +163,9 @@ impl World {
             if let Some(id) = self.duplicate_id {
                 return Err(format!("id {id} was allocated twice"));
             }
+            if self.members.only_wrong_clock.is_some() && self.ahead_ms_max > 2 * TOLERANCE_MS {
+                return Err(format!("keys expire early: a timestamp is {} ms ahead", self.ahead_ms_max));
+            }
         }
         Ok(())
     }
@@ -182,9 +192,10 @@ impl World {
             Event::Timeout { client, id } => self.on_timeout(client, id),
             Event::Fault if self.chaos => {
                 self.schedule_fault();
-                match self.rng.below(5) {
+                match self.rng.below(6) {
                     0 => self.members.forget_leader(now, &mut self.network, &mut out),
                     1 => self.members.replace_some(now, &mut out),
+                    2 => self.members.jump_some(now, &mut out),
                     _ => self.members.fail(now, &mut self.network, &[], &mut out),
                 }
             }
@@ -198,6 +209,14 @@ impl World {
             self.queue.push(at, Event::Member(timer));
         }
         for (from, to, message) in out.send {
+            if let Message::Answer {
+                reply: Ok(Reply::Timestamps { last, .. }),
+                ..
+            } = &message
+            {
+                let ahead_ms = last.physical_ms().saturating_sub(true_wall(self.queue.now()).0);
+                self.ahead_ms_max = self.ahead_ms_max.max(ahead_ms);
+            }
             self.send(from, to, message);
         }
     }

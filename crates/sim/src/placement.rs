@@ -158,6 +158,8 @@ pub struct Members {
     /// How many requests of [`Members::ask_leader`] got their timestamps after it had returned.
     pub late_timestamps: u64,
     pub counts: Counts,
+    /// If set, no other member's clock ever jumps.
+    pub only_wrong_clock: Option<u64>,
 }
 
 /// Returns PD's initial state for a cluster that was bootstrapped with `regions`.
@@ -236,6 +238,7 @@ impl Members {
             rng: Rng::stream(seed, "members"),
             leaders_lost: 0,
             late_timestamps: 0,
+            only_wrong_clock: None,
             counts: Counts::default(),
         };
         (1..=count).for_each(|id| members.start(BEGIN, id, out));
@@ -343,12 +346,12 @@ impl Members {
 
     /// Starts a member that is down.
     pub fn start(&mut self, now: MonoTime, id: u64, out: &mut Out) {
-        let seed = self.rng.seed();
+        let (seed, wall) = (self.rng.seed(), self.wall(now, id));
         let slot = self.slots.get_mut(&id).expect("slots are never removed");
         if slot.running.is_some() {
             return;
         }
-        slot.running = Some(Member::new(&slot.stored, founder(slot.id), self.merge_after, seed, now));
+        slot.running = Some(Member::new(&slot.stored, founder(slot.id), self.merge_after, seed, now, wall));
         let incarnation = slot.incarnation;
         out.wake.push((now + TICK, Timer::Tick { member: id, incarnation }));
         self.with(now, id, out, |running, wall, out| running.begin(now, wall, out));

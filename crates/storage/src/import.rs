@@ -208,7 +208,7 @@ impl Importer {
             term,
             first_file: self.next_file.fetch_add(files.len() as u64, Ordering::Relaxed),
             files: files.len() as u32,
-            now_seconds: call.wall.seconds(),
+            now_seconds: self.parts.txn.expiry_clock().time_at(call.now).seconds(),
             commit_ts_min: commit_ts_min.0,
         };
         let mut request = PinRequest {

@@ -357,6 +357,8 @@ pub struct PessimisticLock {
     pub min_commit_ts: Ts,
     /// Fair locking: if the key has a newer record, grants the lock and reports the conflict instead of failing.
     pub allow_conflict: bool,
+    /// A time that snapshots have reached. A value that has expired between `for_update_ts` and then conflicts, as a delete would.
+    pub expiry_time: base::WallTime,
     pub resource_group_tag: Bytes,
 }
 

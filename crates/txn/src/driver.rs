@@ -363,6 +363,7 @@ pub fn lock(start_ts: u64, users: &[&str]) -> PessimisticLock {
         lock_only_if_exists: false,
         min_commit_ts: Ts(0),
         allow_conflict: false,
+        expiry_time: base::WallTime(0),
         resource_group_tag: Bytes::new(),
     }
 }

@@ -52,14 +52,14 @@ impl Envelope {
         self
     }
 
-    /// Converts the envelope to the storage layer's call context.
-    pub(super) fn into_call(self, arrival: Arrival) -> Call {
+    /// Converts the envelope to the storage layer's call context. `wall` is the time by which raw keys expire.
+    pub(super) fn into_call(self, arrival: Arrival, wall: base::WallTime) -> Call {
         Call {
             ctx: self.ctx,
             version: self.version,
             stale: self.stale,
             now: arrival.now,
-            wall: arrival.wall,
+            wall,
             deadline: arrival.now + limits::time_allowed(arrival.timeout, self.max_execution_ms),
         }
     }

@@ -102,7 +102,7 @@ impl FeedService {
             return Err(Status::unavailable(format!("this is not store {store} of cluster {cluster}")));
         }
         envelope.ctx.replica_read = false;
-        Ok(envelope.into_call(Arrival::read(limits::grpc_timeout(request.metadata()))))
+        Ok(envelope.into_call(Arrival::read(limits::grpc_timeout(request.metadata())), base::runtime::wall()))
     }
 }
 

@@ -202,7 +202,9 @@ impl Handlers {
                 reason: "too many requests in flight",
             });
         };
-        work(envelope.into_call(arrival)).await.map_err(Into::into)
+        work(envelope.into_call(arrival, self.txn.expiry_clock().time_at(arrival.now)))
+            .await
+            .map_err(Into::into)
     }
 
     /// Rejects a request for another cluster with a gRPC status. A region error would make the client reload the region and

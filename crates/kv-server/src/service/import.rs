@@ -78,7 +78,7 @@ impl ImportService {
             let (act, source) = (OpKind::Read, kv::Error::StoreNotMatch { wanted, actual });
             return Err(import::Error::Region { act, source });
         }
-        Ok(envelope.into_call(Arrival::read(timeout.or(Some(INGEST_TIMEOUT)))))
+        Ok(envelope.into_call(Arrival::read(timeout.or(Some(INGEST_TIMEOUT))), runtime::wall()))
     }
 
     /// Stages the file of a stream, and returns the fields of the response.

@@ -93,7 +93,6 @@ pub struct TikvService {
 #[derive(Clone, Copy, Debug)]
 struct Arrival {
     now: MonoTime,
-    wall: WallTime,
     timeout: Option<Duration>,
     /// Whether the request came through `BatchCommands`.
     batched: bool,
@@ -104,11 +103,10 @@ struct Arrival {
 }
 
 impl Arrival {
-    /// Reads both clocks. Requests that arrive together share one reading.
+    /// Reads the clock. Requests that arrive together share one reading.
     fn read(timeout: Option<Duration>) -> Arrival {
         Arrival {
             now: runtime::now(),
-            wall: runtime::wall(),
             timeout,
             batched: false,
             is_admitted: false,

@@ -49,6 +49,8 @@ pub struct ClockFollower {
     saved: tokio::sync::Mutex<ClockMap>,
     /// The physical part of an issued timestamp, below which every break is recorded.
     covered_ms: AtomicU64,
+    /// The timestamp of the start, and when it arrived.
+    first: (Ts, MonoTime),
     feeds: OnceLock<Weak<Feeds>>,
     expiry_clock: OnceLock<SharedExpiryClock>,
 }
@@ -74,6 +76,7 @@ impl ClockFollower {
             map: Arc::new(Mutex::new(known.clone())),
             saved: tokio::sync::Mutex::new(known),
             covered_ms: AtomicU64::new(now.physical_ms()),
+            first: (now, runtime::now()),
             feeds: OnceLock::new(),
             expiry_clock: OnceLock::new(),
         });
@@ -101,6 +104,7 @@ impl ClockFollower {
     pub fn attach_expiry_clock(&self, clock: SharedExpiryClock) {
         let map = self.map.lock();
         clock.follow(&map);
+        clock.observe(self.first.0, self.first.1);
         assert!(self.expiry_clock.set(clock).is_ok(), "a store is started once");
     }
 
@@ -144,11 +148,15 @@ impl ClockFollower {
 
     async fn timestamp_range(&self, count: u32, deadline: MonoTime) -> anyhow::Result<Ts> {
         let ts = self.link.timestamp_range(count, deadline).await?;
+        let arrived = runtime::now();
         if ts.physical_ms() < self.covered_ms.load(SeqCst) + LARGE_JUMP_MS {
             self.covered_ms.fetch_max(ts.physical_ms(), SeqCst);
         } else {
             let refreshed = runtime::timeout_at(deadline, self.refresh(ts, deadline)).await;
             refreshed.context("follow a jump of the TSO")??;
+        }
+        if let Some(clock) = self.expiry_clock.get() {
+            clock.observe(ts, arrived);
         }
         Ok(ts)
     }

@@ -39,7 +39,7 @@ pub fn now_seconds(wall: WallTime, bound_ms: u64) -> u64 {
 
 /// Until the first timestamp is requested, the TSO has not read the clock, and each election only adds `BOUND_AHEAD_MS`.
 fn has_started(bound_ms: u64) -> bool {
-    bound_ms > 300 * BOUND_AHEAD_MS
+    bound_ms > 900_000
 }
 
 /// Recent gaps in ascending order.

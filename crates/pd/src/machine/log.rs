@@ -29,6 +29,8 @@ pub enum LogEvent {
     },
     /// A snapshot from another member replaces all commands up to `index`.
     Restored { index: u64, state: Box<record::State> },
+    /// The previous leader has transferred its leadership, and issued no timestamp from `next_ms` on. `Leads` follows.
+    HandedOver { next_ms: u64 },
     /// This member is now the leader. All commands that were committed earlier have been delivered.
     Leads,
     /// This member is not the leader, and uncommitted proposals may be lost. `leader` is the known leader.

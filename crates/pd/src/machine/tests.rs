@@ -142,11 +142,25 @@ impl Bench {
         self.ask(request).unwrap()
     }
 
+    /// Lets time pass during the pause of a new leader, and renews its lease every 100 ms.
     fn must_tso(&mut self, count: u32) -> Ts {
-        match self.must_ask(Request::Tso { count }) {
-            Reply::Timestamps { last, .. } => last,
-            other => panic!("{other:?}"),
+        let token = self.send(Request::Tso { count });
+        for _ in 0..=35 {
+            self.settle();
+            match self.take_reply(token) {
+                Some(Ok(Reply::Timestamps { last, .. })) => return last,
+                None => self.pass(100),
+                other => panic!("{other:?}"),
+            }
+            let until = MonoTime(u64::MAX);
+            self.step(vec![Event::Log(LogEvent::Lease { until })]);
         }
+        panic!("no timestamp after 3.5 s");
+    }
+
+    fn pass(&mut self, ms: u64) {
+        self.now = self.now + Duration::from_millis(ms);
+        self.wall.0 += ms;
     }
 
     fn must_alloc(&mut self, count: u64) -> u64 {

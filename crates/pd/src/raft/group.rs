@@ -156,6 +156,8 @@ pub struct Group {
     /// The same for responses. A member that receives nothing still asks for votes.
     last_response: BTreeMap<u64, u64>,
     transfer_probe: Option<transfer::Probe>,
+    /// The term that a transfer to this member starts, and its `tso_next_ms`.
+    handover: Option<(u64, u64)>,
     /// The cluster level of the applied state.
     level: ClusterLevel,
     /// The members whose last message came from a release that is too old.
@@ -235,6 +237,7 @@ impl Group {
             last_seen: BTreeMap::new(),
             last_response: BTreeMap::new(),
             transfer_probe: None,
+            handover: None,
             level: stored.snapshot.state.feature_level.into(),
             too_old: BTreeSet::new(),
             lease_allowed: false,
@@ -300,6 +303,10 @@ impl Group {
 
     pub fn term(&self) -> u64 {
         self.node.raft.term
+    }
+
+    pub fn voters(&self) -> Vec<u64> {
+        self.node.raft.prs().conf().voters().ids().iter().collect()
     }
 
     pub(crate) fn role(&self) -> StateRole {
@@ -506,6 +513,8 @@ impl Group {
             raft: Some(wire),
             state,
             feature_level,
+            tso_next_ms,
+            clock_ms: _,
         } = message
         else {
             return;
@@ -541,6 +550,9 @@ impl Group {
         }
         if raft.msg_type == MessageType::MsgSnapshot && !self.admit_snapshot(&mut raft, &state) {
             return;
+        }
+        if raft.msg_type == MessageType::MsgTimeoutNow && tso_next_ms != 0 {
+            self.handover = Some((raft.term + 1, tso_next_ms));
         }
         let is_response = matches!(
             raft.msg_type,

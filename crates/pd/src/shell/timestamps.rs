@@ -2,11 +2,12 @@
 
 use std::sync::mpsc;
 
-use base::{MonoTime, WallTime};
 use parking_lot::{Mutex, MutexGuard};
+use proto::ferrite_pd::GroupMessage;
 
+use super::clock::Clock;
 use super::{Callback, Task};
-use crate::machine::{Effects, LogEvent, Machine};
+use crate::machine::{Effects, LogEvent, Machine, Proposal};
 use crate::oracle::Oracle;
 use crate::request::Request;
 use crate::state::State;
@@ -20,7 +21,8 @@ enum Phase {
     #[default]
     NotStarted,
     Running(Oracle<Callback>, mpsc::Sender<Task>),
-    Stopped,
+    /// With the oracle's last proposal, while that is valid.
+    Stopped(Option<Proposal>),
 }
 
 impl Timestamps {
@@ -30,33 +32,65 @@ impl Timestamps {
 
     /// Fails all waiting and future requests.
     pub fn stop(&self) {
-        let phase = std::mem::replace(&mut *self.0.lock(), Phase::Stopped);
-        if let Phase::Running(mut oracle, _) = phase {
-            for callback in oracle.take_waiting() {
-                callback(Err(Error::Stopped));
-            }
+        let mut phase = self.0.lock();
+        let (waiting, last) = match &mut *phase {
+            Phase::Running(oracle, _) => (oracle.take_waiting(), oracle.last_proposal()),
+            Phase::NotStarted => (Vec::new(), None),
+            Phase::Stopped(_) => return,
+        };
+        *phase = Phase::Stopped(last);
+        drop(phase);
+        for callback in waiting {
+            callback(Err(Error::Stopped));
         }
     }
 
-    pub fn submit(&self, request: Request, callback: Callback) {
+    /// See [`Oracle::last_proposal`]. Only `pd-raft` may call this.
+    pub fn take_last_proposal(&self) -> Option<Proposal> {
+        match &mut *self.0.lock() {
+            Phase::Stopped(last) => last.take(),
+            Phase::NotStarted | Phase::Running(..) => None,
+        }
+    }
+
+    pub fn hand_over(&self, message: &mut GroupMessage) {
+        if let Phase::Running(oracle, _) = &*self.0.lock() {
+            oracle.hand_over(message);
+        }
+    }
+
+    pub fn submit(&self, clock: &Clock, request: Request, callback: Callback) {
         let mut phase = self.0.lock();
         let error = match &mut *phase {
             Phase::Running(oracle, _) => {
-                let effects = oracle.on_request(MonoTime::now(), WallTime::now(), callback, request);
+                let (now, time) = clock.read();
+                let effects = oracle.on_request(now, time, callback, request);
                 return execute(phase, effects);
             }
             Phase::NotStarted => Error::NotLeader,
-            Phase::Stopped => Error::Stopped,
+            Phase::Stopped(_) => Error::Stopped,
         };
         drop(phase);
         callback(Err(error));
     }
 
     /// Steps the oracle, and passes the events to `queue` before any caller can get a timestamp that depends on them.
-    pub fn on_log(&self, events: Vec<LogEvent>, queue: impl FnOnce(Vec<LogEvent>)) {
+    pub fn on_log(&self, clock: &Clock, events: Vec<LogEvent>, queue: impl FnOnce(Vec<LogEvent>)) {
         let mut phase = self.0.lock();
-        let Phase::Running(oracle, _) = &mut *phase else { return };
-        let effects = oracle.on_log(MonoTime::now(), WallTime::now(), &events);
+        let oracle = match &mut *phase {
+            Phase::Running(oracle, _) => oracle,
+            Phase::Stopped(last) => {
+                last.take_if(|_| {
+                    events
+                        .iter()
+                        .any(|event| matches!(event, LogEvent::Leads | LogEvent::Follows { .. }))
+                });
+                return;
+            }
+            Phase::NotStarted => return,
+        };
+        let (now, time) = clock.read();
+        let effects = oracle.on_log(now, time, &events);
         queue(events);
         execute(phase, effects);
     }

@@ -147,7 +147,10 @@ impl Members {
 
     /// Offsets a member's wall clock by up to an hour in either direction.
     fn jump(&mut self, id: u64) {
-        let off = self.rng.between(0, 7_200_000) as i64 - 3_600_000;
+        let (id, off) = (
+            self.only_wrong_clock.unwrap_or(id),
+            self.rng.between(0, 7_200_000) as i64 - 3_600_000,
+        );
         self.slots.get_mut(&id).expect("picked from the members").wall_offset_ms = off;
         self.counts.add("pd_clock_jump");
     }
@@ -194,14 +197,10 @@ impl Members {
         }
     }
 
-    /// Restarts and resumes all members, and makes their disks healthy. Also advances any clock that is behind the allocated
-    /// timestamps. Otherwise, the physical part of new timestamps would not advance, and no lock would expire.
+    /// Restarts and resumes all members, and makes their disks healthy. Their clocks stay as they are.
     pub fn heal(&mut self, now: MonoTime, out: &mut Out) {
-        let bound = self.states().map(|state| state.tso_bound_ms).max().unwrap_or_default();
         for id in 1..=self.count() {
-            let behind = bound.saturating_sub(self.wall(now, id).0) as i64;
             let slot = self.slots.get_mut(&id).expect("slots are never removed");
-            slot.wall_offset_ms += behind;
             slot.disk.heal();
             self.restart(now, id, out);
             self.resume(now, id, out);

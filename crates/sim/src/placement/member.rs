@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use base::{MonoTime, RegionId, WallTime};
+use pd::agreed_time::AgreedTime;
 use pd::group::{self, Group, NumberedWrite};
 use pd::log::{LogEvent, ProposalId, Stored};
 use pd::machine::{self, Machine};
@@ -42,6 +43,7 @@ pub(super) struct Member {
     machine: Machine<Requester>,
     oracle: Oracle<Requester>,
     group: Group,
+    time: AgreedTime,
     stored: Stored,
     /// Writes that are not synced yet, each with its number in the disk's queue.
     unsynced: VecDeque<(u64, NumberedWrite)>,
@@ -55,7 +57,8 @@ pub(super) struct Member {
 }
 
 impl Member {
-    pub fn new(stored: &Stored, me: Record, merge_after: std::time::Duration, seed: u64, now: MonoTime) -> Member {
+    pub fn new(stored: &Stored, me: Record, merge_after: std::time::Duration, seed: u64, now: MonoTime, own: WallTime) -> Member {
+        let time = AgreedTime::new(me.id, now, own);
         let options = Options {
             member: MemberId(me.id),
             name: me.name,
@@ -74,6 +77,7 @@ impl Member {
             oracle: Oracle::new(&state),
             machine: Machine::new(options, state, stored.snapshot.position.index),
             group: Group::new(stored, seed, now),
+            time,
             stored: stored.clone(),
             unsynced: VecDeque::new(),
             writes: 0,
@@ -123,7 +127,10 @@ impl Member {
         match message {
             Message::Relay { to, message } => out.send.push((to, Message::Relayed { from, message })),
             Message::Relayed { .. } => unreachable!("a message passes at most one relay"),
-            Message::Group(message) => self.step_group(now, wall, vec![group::Event::Message(message)], out),
+            Message::Group(message) => {
+                self.time.on_message(now, &message);
+                self.step_group(now, wall, vec![group::Event::Message(message)], out);
+            }
             Message::Ask { id, request } => {
                 let region = match &request {
                     Request::Cluster(ClusterRequest::RegionHeartbeat(info)) => Some(info.id()),
@@ -176,7 +183,7 @@ impl Member {
         let mut events = Vec::new();
         while let Some((_, numbered)) = self.unsynced.pop_front_if(|(of, _)| *of <= number) {
             self.stored.apply(&numbered.write);
-            send_all(numbered.send_after, out);
+            self.send_all(wall, numbered.send_after, out);
             if numbered.number > 0 {
                 events.push(group::Event::Persisted { number: numbered.number });
             }
@@ -185,10 +192,11 @@ impl Member {
     }
 
     fn ask(&mut self, now: MonoTime, wall: WallTime, requester: Requester, request: Request, out: &mut Out) {
+        let time = self.time.origin().time(now, wall);
         let effects = if request.is_for_oracle() {
-            self.oracle.on_request(now, wall, requester, request)
+            self.oracle.on_request(now, time, requester, request)
         } else {
-            self.machine.step(now, wall, [machine::Event::Request(requester, request)])
+            self.machine.step(now, time, [machine::Event::Request(requester, request)])
         };
         let events = self.apply_effects(effects, out);
         if !events.is_empty() {
@@ -201,27 +209,42 @@ impl Member {
         while let Some(now_events) = events.take() {
             let effects = self.group.step(now, now_events);
             assert!(effects.failed.is_none(), "a member failed: {:?}", effects.failed);
-            send_all(effects.send, out);
+            self.time.update(now, wall, &self.group.voters());
+            let time = self.time.origin().time(now, wall);
             for numbered in effects.writes {
                 self.writes += 1;
                 out.writes.push(self.writes);
                 self.unsynced.push_back((self.writes, numbered));
             }
             effects.events.iter().for_each(|event| self.note(event, out));
-            let timestamps = self.oracle.on_log(now, wall, &effects.events);
+            let timestamps = self.oracle.on_log(now, time, &effects.events);
+            self.send_all(wall, effects.send, out);
             let mut next = self.apply_effects(timestamps, out);
             let step = self
                 .machine
-                .step(now, wall, effects.events.into_iter().map(machine::Event::Log));
+                .step(now, time, effects.events.into_iter().map(machine::Event::Log));
             self.oracle.on_applied(self.machine.applied(), self.machine.state());
             next.extend(self.apply_effects(step, out));
             events = Some(next).filter(|events| !events.is_empty());
         }
     }
 
+    fn send_all(&self, wall: WallTime, messages: Vec<GroupMessage>, out: &mut Out) {
+        for mut message in messages {
+            message.clock_ms = wall.0;
+            if self.group.ends_term(&message) {
+                self.oracle.hand_over(&mut message);
+            }
+            let to = message.raft.as_ref().and_then(|raft| raft.to).map_or(0, |peer| peer.id);
+            out.send
+                .push((Node::Member(replace::slot_number(to)), Message::Group(Box::new(message))));
+        }
+    }
+
     fn note(&mut self, event: &LogEvent, out: &mut Out) {
         match event {
             LogEvent::Leads => out.notes.push("pd_leader_elected"),
+            LogEvent::HandedOver { .. } => out.notes.push("pd_timestamps_handed_over"),
             LogEvent::Follows { .. } => self.note_loss(out),
             LogEvent::Committed {
                 proposal: Some(proposal),
@@ -290,12 +313,4 @@ impl Member {
 
 fn removes_store(command: &Command) -> bool {
     matches!(command, Command::Schedule(change) if matches!(change.kind, Some(Change::RemoveStore(_))))
-}
-
-fn send_all(messages: Vec<GroupMessage>, out: &mut Out) {
-    for message in messages {
-        let to = message.raft.as_ref().and_then(|raft| raft.to).map_or(0, |peer| peer.id);
-        out.send
-            .push((Node::Member(replace::slot_number(to)), Message::Group(Box::new(message))));
-    }
 }

@@ -132,7 +132,7 @@ impl Schedule {
 }
 
 /// Sweeps until aborted. An expired value waits for at most `interval`, of which zero disables the sweep.
-/// `time_of` returns the time on PD's clock at which a timestamp was issued.
+/// `time_of` returns the time by which keys expire at a timestamp.
 pub async fn run(
     raw: Arc<Raw>,
     led: Arc<dyn LedRegions>,

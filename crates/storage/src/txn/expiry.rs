@@ -2,7 +2,8 @@
 //!
 //! A snapshot's timestamp gives its time. A read of the latest version has no timestamp, and uses one that the TSO has reached
 //! according to the store's last sample. That is less than a second behind. A get that finds a key close to its expiry takes a
-//! new sample and reads again, so it does not return a key that an earlier snapshot has found expired.
+//! new sample and reads again, so it does not return a key that an earlier snapshot has found expired. A read of several keys
+//! always takes a new sample first.
 
 use std::time::Duration;
 
@@ -11,8 +12,9 @@ use base::{MonoTime, Ts, WallTime};
 use txn::mvcc::{Cutoff, Found, ReadOptions};
 
 use super::Txn;
+use crate::call::Call;
 
-/// Covers the age of a sample, and the timestamps that an election of PD skips.
+/// Covers the age of a sample.
 const ESTIMATE_ERROR_MAX: Duration = Duration::from_secs(10);
 
 impl Txn {
@@ -25,6 +27,14 @@ impl Txn {
     pub fn expiry_time(&self, now: MonoTime) -> WallTime {
         let reached = self.ts_validator.reached(now).max(self.concurrency.max_ts());
         self.expiry_clock().time_of(reached)
+    }
+
+    /// Validates and records the timestamp of a read of several keys. If it is the maximum, brings its cutoff up to date.
+    pub(super) async fn record_wide_read(&self, call: &Call, ts: Ts) -> super::Result<()> {
+        if ts == Ts::MAX {
+            Box::pin(self.ts_validator.refresh(call.now)).await;
+        }
+        self.record_read(ts).await
     }
 
     /// Returns the cutoff of a read at `ts`, which must have been validated.

@@ -205,8 +205,11 @@ impl Txn {
     }
 
     /// Runs a command on the call's region. The command continues even if the caller stops waiting.
-    pub async fn run(&self, call: &Call, command: Command) -> Result<Output> {
+    pub async fn run(&self, call: &Call, mut command: Command) -> Result<Output> {
         self.ts_validator.validate(command.max_ts()).await?;
+        if let Command::PessimisticLock(lock) = &mut command {
+            lock.expiry_time = self.expiry_time(call.now);
+        }
         if let Some(targets) = self.fenced_lock_keys(call, &command) {
             Box::pin(self.check_fences(call, targets)).await.map_err(read::region)?;
         }

@@ -37,7 +37,7 @@ impl Txn {
         let ranges = non_empty
             .map(|(start, end)| keys.range(start, end))
             .collect::<Result<Vec<_>>>()?;
-        self.record_read(options.ts).await?;
+        self.record_wide_read(call, options.ts).await?;
         for (start, end) in &ranges {
             self.wait_for_memory_locks(call, start, end, &options).await?;
         }

@@ -82,8 +82,7 @@ impl Txn {
         // Boxed, so that this rare path does not enlarge every request.
         Box::pin(async {
             self.ts_validator.query(call.now).await;
-            let now = runtime::now();
-            self.get_once(&Call { now, ..call.clone() }, key, options).await
+            self.get_once(call, key, options).await
         })
         .await
     }
@@ -110,7 +109,7 @@ impl Txn {
     pub async fn batch_get(&self, call: &Call, keys: Vec<Bytes>, mut options: ReadOptions, with_ts: bool) -> Result<Vec<KvPair>> {
         let region_keys = self.keys(call)?.keys(&keys)?;
         let keys: Arc<[(Bytes, Key)]> = keys.into_iter().zip(region_keys).collect();
-        self.record_read(options.ts).await?;
+        self.record_wide_read(call, options.ts).await?;
         let watched = keys.first().filter(|_| keys.len() <= WAITING_KEYS_MAX);
         let mut watch = watched.map(|(_, key)| self.shell.contention.watch(call, key));
         loop {
@@ -199,7 +198,7 @@ impl Txn {
         let Some((lower, upper)) = self.keys(call)?.scan_range(lower, upper)? else {
             return Ok(Pairs::default());
         };
-        self.record_read(options.ts).await?;
+        self.record_wide_read(call, options.ts).await?;
         self.wait_for_memory_locks(call, &lower, &upper, &options).await?;
         let range = || KeyRange {
             start_key: lower.clone(),

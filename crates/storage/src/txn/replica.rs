@@ -145,7 +145,14 @@ impl Txn {
         options: &mut ReadOptions,
         ranges: impl Fn() -> Vec<KeyRange>,
     ) -> Result<SnapshotRef> {
-        options.cutoff = self.cutoff(options.ts, call.now);
+        options.cutoff = self.cutoff(
+            options.ts,
+            if options.ts == Ts::MAX {
+                base::runtime::now()
+            } else {
+                call.now
+            },
+        );
         // A read above a range deletion must see it, because its transaction's commit looks only for later breaks.
         if self.shell.is_deleting_range() && options.ts != Ts::MAX {
             Box::pin(self.wait_for_breaks(call, options.ts)).await?;

@@ -9,7 +9,7 @@
 //!   repeatable in any case, because 2PC can still commit below it.
 //! - Otherwise the request is rejected.
 
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -37,6 +37,8 @@ pub(super) struct TsValidator {
     origin_ms: AtomicU64,
     /// The time and result of the latest query of PD. Held during a query, so that concurrent requests share the next one.
     query: tokio::sync::Mutex<(MonoTime, Option<Ts>)>,
+    /// Whether that query has returned no timestamp.
+    has_failed: AtomicBool,
 }
 
 #[derive(Clone, Copy)]
@@ -57,6 +59,7 @@ impl TsValidator {
             sample: Mutex::default(),
             origin_ms: AtomicU64::new(0),
             query: tokio::sync::Mutex::default(),
+            has_failed: AtomicBool::new(false),
         });
         runtime::spawn(sample_periodically(Arc::downgrade(&ts_validator)));
         ts_validator
@@ -120,6 +123,13 @@ impl TsValidator {
         sample.map(|sample| later(sample.ts, now.since(sample.requested_at) + SLACK))
     }
 
+    /// Takes a sample that is newer than `since`, unless the last attempt has failed. Reads then continue without PD.
+    pub async fn refresh(&self, since: MonoTime) {
+        if !self.has_failed.load(Relaxed) {
+            self.query(since).await;
+        }
+    }
+
     /// A timestamp that PD issued after `since`. It becomes the latest sample.
     pub async fn query(&self, since: MonoTime) -> Option<Ts> {
         let mut latest = self.query.lock().await;
@@ -133,6 +143,7 @@ impl TsValidator {
                 // Stores compute commit timestamps a few logical ticks above issued ones, and clients may read at those.
                 self.concurrency.raise_max_ts_limit(later(ts, Duration::from_millis(1)));
             }
+            self.has_failed.store(issued.is_none(), Relaxed);
             *latest = (requested_at, issued);
         }
         latest.1

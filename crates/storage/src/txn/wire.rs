@@ -259,6 +259,7 @@ pub fn pessimistic_lock(request: wire::PessimisticLockRequest, keys: Keys, resou
         check_existence: request.check_existence,
         lock_only_if_exists: request.lock_only_if_exists,
         min_commit_ts: Ts(request.min_commit_ts),
+        expiry_time: base::WallTime(0),
         resource_group_tag,
     }))
 }

@@ -47,6 +47,13 @@ impl Action<'_> {
             None
         };
         let exists = self.exists(version.as_ref(), request.for_update_ts.max(conflict_ts));
+        if let Some((_, write)) = version.as_ref().filter(|_| exists && held.is_none())
+            && !write.is_live(request.expiry_time)
+        {
+            // TiDB reuses an earlier timestamp of its transaction. It would update the expired row, and so make it permanent.
+            let expired_ts = self.input.concurrency.expiry_clock().last_ts_before(write.expires_at);
+            return Err(write_conflict(request, key, Ts(expired_ts.0 + 1), write));
+        }
         let is_duplicate = *should_not_exist && exists;
         let takes_lock = held.is_some() || exists || !request.lock_only_if_exists;
         if is_duplicate && !conflict_ts.is_some() {

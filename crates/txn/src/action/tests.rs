@@ -126,6 +126,7 @@ fn pessimistic_lock(users: &[&str], start_ts: u64, for_update_ts: u64) -> Pessim
         lock_only_if_exists: false,
         min_commit_ts: Ts(0),
         allow_conflict: false,
+        expiry_time: base::WallTime(0),
         resource_group_tag: Bytes::new(),
     }
 }

@@ -126,8 +126,8 @@ fn watch_for_rollback(base: &Base<'_>) -> JoinHandle<()> {
 
 fn sweep_expired(base: &Base<'_>, requests: &Requests) -> JoinHandle<()> {
     let led = requests.cluster.clone();
-    let (timestamps, map) = (base.clock.timestamps(), base.clock.shared());
-    let time_of = move |ts| map.lock().time_of(ts);
+    let (timestamps, clock) = (base.clock.timestamps(), requests.txn.expiry_clock().clone());
+    let time_of = move |ts| clock.time_of(ts);
     let interval = base.config.server.expired_sweep.0;
     tokio::spawn(expiry::run(requests.raw.clone(), led, timestamps, time_of, interval))
 }

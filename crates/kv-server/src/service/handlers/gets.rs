@@ -62,7 +62,7 @@ impl Handlers {
         if !is_target || !self.admission.has_capacity(envelope.ctx.priority) {
             return None;
         }
-        let call = envelope.into_call(arrival);
+        let call = envelope.into_call(arrival, self.txn.expiry_clock().time_at(arrival.now));
         let (gets, key) = match &first.request {
             Some(Request::RawGet(get)) => (SharedGets::Raw(self.raw.share_snapshot(&call)?), &get.key),
             Some(Request::Get(get)) => (SharedGets::Txn(self.txn.share_snapshot(&call, gets.map(txn_get))?), &get.key),

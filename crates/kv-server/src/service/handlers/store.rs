@@ -130,7 +130,7 @@ impl Handler for GetHealthFeedbackRequest {
         let health_feedback = Some(HealthFeedback {
             store_id: handlers.identity.store.0,
             // Must keep growing across restarts.
-            feedback_seq_no: arrival.wall.0,
+            feedback_seq_no: base::runtime::wall().0,
             slow_score: 1,
         });
         Ok(GetHealthFeedbackResponse {

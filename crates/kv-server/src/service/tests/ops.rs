@@ -746,3 +746,18 @@ async fn column_families_are_independent() {
         assert_eq!((answer.not_found, &answer.value[..]), (false, value.as_bytes()), "{cf}");
     }
 }
+
+#[tokio::test]
+async fn raw_keys_expire_by_the_time_of_pd_whatever_the_clock_of_the_store_shows() {
+    let store = Fixture::new(ApiVersion::V2);
+    let set_time = |second: u64| {
+        let clock = store.service.handlers.txn.expiry_clock();
+        clock.observe(base::Ts::compose(second * 1000, 0), base::MonoTime::now());
+    };
+    set_time(1_000_000);
+    store.put_ttl("k", "v", 3600).await;
+    set_time(1_003_000);
+    assert_eq!(store.get("k").await.as_deref(), Some("v"));
+    set_time(1_004_000);
+    assert_eq!(store.get("k").await, None);
+}

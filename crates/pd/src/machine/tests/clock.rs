@@ -10,31 +10,10 @@ use super::*;
 const ERROR_MS_MAX: u64 = 120;
 
 impl Bench {
-    fn pass(&mut self, ms: u64) {
-        self.now = self.now + Duration::from_millis(ms);
-        self.wall.0 += ms;
-    }
-
     /// Issues a timestamp after `ms`, and returns it with its time.
     fn sample_after(&mut self, ms: u64) -> (Ts, WallTime) {
         self.pass(ms);
         (self.must_tso(1), self.wall)
-    }
-
-    /// Requests a timestamp, and renews the lease every 100 ms until it arrives. Fails if that takes more than 3.5 s.
-    fn wait_for_tso(&mut self) -> Ts {
-        let token = self.send(Request::Tso { count: 1 });
-        for _ in 0..=35 {
-            let until = MonoTime(u64::MAX);
-            self.step(vec![Event::Log(LogEvent::Lease { until })]);
-            self.settle();
-            match self.take_reply(token) {
-                Some(Ok(Reply::Timestamps { last, .. })) => return last,
-                None => self.pass(100),
-                other => panic!("{other:?}"),
-            }
-        }
-        panic!("no timestamp after 3.5 s");
     }
 
     fn raise_by(&mut self, ms: u64) {
@@ -95,7 +74,7 @@ proptest! {
                 }
             }
             // The time of a jump has several timestamps, so samples keep a distance from it.
-            bench.wait_for_tso();
+            bench.must_tso(1);
             samples.push(bench.sample_after(300));
             bench.sample_after(300);
         }
@@ -128,26 +107,41 @@ fn downtime_is_not_a_jump_and_only_a_large_raise_is_a_break() {
 }
 
 #[test]
-fn elections_after_a_break_expire_keys_at_most_five_seconds_early() {
+fn elections_expire_no_key_early_even_after_a_break() {
     // The leader's time in office, and the elections between two requests.
-    for (term_ms, elections) in [(0, 1), (1_000, 1), (20_000, 1), (0, 4), (1_000, 4)] {
+    let terms = [(0, 1), (1_000, 1), (20_000, 1), (0, 4), (1_000, 4)];
+    for ((term_ms, elections), raise_ms) in terms.into_iter().flat_map(|term| [(term, 0), (term, 3_600_000)]) {
         let mut bench = Bench::new();
-        bench.raise_by(3_600_000);
+        bench.raise_by(raise_ms);
         let mut previous = bench.must_tso(1);
         for round in 0..100 {
             for _ in 0..elections {
                 bench.crash(0);
             }
-            let first = bench.wait_for_tso();
+            let first = bench.must_tso(1);
             let early_ms = ExpiryClock::new(&bench.clock_map())
                 .time_of(first)
                 .0
                 .saturating_sub(bench.wall.0);
-            assert!(early_ms <= 5_000, "{early_ms} ms early in round {round} of {term_ms} ms");
+            assert!(early_ms <= 1, "{early_ms} ms early in round {round} of {term_ms} ms");
             assert!(first > previous);
             previous = bench.sample_after(term_ms).0;
         }
     }
+}
+
+#[test]
+fn a_leader_that_stops_returns_its_bound_so_that_the_next_does_not_wait() {
+    let mut bench = Bench::new();
+    let before = bench.must_tso(1);
+    let last = bench.oracle.last_proposal().unwrap();
+    bench.log.propose(vec![last]);
+    bench.settle();
+    bench.pass(1);
+    bench.crash(0);
+    let restarted = bench.wall;
+    assert_eq!(bench.must_tso(1), Ts::compose(before.physical_ms() + 1, 0));
+    assert_eq!(bench.wall, restarted);
 }
 
 #[test]
@@ -157,7 +151,7 @@ fn a_clock_set_back_after_a_break_delays_a_new_leader_only_briefly() {
     let before = bench.must_tso(1);
     bench.wall.0 -= 600_000;
     bench.crash(0);
-    let first = bench.wait_for_tso();
+    let first = bench.must_tso(1);
     assert!(first > before);
     assert_eq!(bench.sample_after(8_000).0.physical_ms(), first.physical_ms() + 7_000);
 }

@@ -186,6 +186,10 @@ impl Group {
     fn maybe_announce(&mut self, fx: &mut Effects) {
         if self.is_leader() && !self.role.announced && self.applied.term == self.node.raft.term {
             self.role.announced = true;
+            // In a later term, another leader may have issued timestamps meanwhile.
+            let handover = self.handover.take().filter(|(term, _)| *term == self.term());
+            fx.events
+                .extend(handover.map(|(_, next_ms)| LogEvent::HandedOver { next_ms }));
             fx.events.push(LogEvent::Leads);
             // A majority has accepted the first entry of the term, so it has received a message from this leader.
             self.renew_lease(self.led_from, fx);
@@ -233,6 +237,7 @@ impl Group {
             raft: Some(wire),
             state,
             feature_level: ClusterLevel::NEWEST.into(),
+            ..GroupMessage::default()
         });
         if is_snapshot {
             // The `raft` crate waits for the result of every snapshot. This one is small, and a heartbeat response reveals its

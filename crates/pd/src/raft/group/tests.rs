@@ -120,7 +120,6 @@ impl Cluster {
         let mut effects = vec![member.group.step(self.now, events)];
         while let Some(effect) = effects.pop() {
             assert!(effect.failed.is_none());
-            self.wire.extend(effect.send);
             let mut events = Vec::new();
             member.unsynced.extend(effect.writes);
             for NumberedWrite {
@@ -138,6 +137,12 @@ impl Cluster {
                 member.oracle.on_log(self.now, wall, &effect.events),
                 &mut member.replies,
             ));
+            for mut message in effect.send {
+                if member.group.ends_term(&message) {
+                    member.oracle.hand_over(&mut message);
+                }
+                self.wire.push_back(message);
+            }
             member.unapplied.extend(effect.events);
             let log = member.unapplied.extract_if(.., |_| !member.is_blocked);
             let machine = member.machine.step(self.now, wall, log.map(machine::Event::Log));
@@ -495,6 +500,19 @@ fn a_transfer_to_a_member_that_does_not_respond_costs_no_timestamp() {
     }
 }
 
+#[test]
+fn a_transfer_skips_no_time_and_needs_no_pause() {
+    let mut cluster = Cluster::found(&[1, 2, 3]);
+    let mut leader = cluster.must_lead();
+    for _ in 0..4 {
+        let before = cluster.tso(leader).unwrap().unwrap();
+        cluster.step(leader, vec![Event::TransferLeader(MemberId(leader % 3 + 1))]);
+        cluster.settle();
+        leader = leader % 3 + 1;
+        assert_eq!(cluster.tso(leader), Some(Ok(Ts::compose(before.physical_ms() + 1, 0))));
+    }
+}
+
 /// The error must be retryable. A permanent one would make a starting store exit.
 #[test]
 fn a_proposal_during_a_leader_transfer_fails_with_a_retryable_error() {
@@ -542,6 +560,7 @@ fn malformed_messages_are_dropped() {
             raft,
             state: bytes::Bytes::from_static(state),
             feature_level: ClusterLevel::NEWEST.into(),
+            ..Default::default()
         };
         cluster.step(1, vec![Event::Message(Box::new(message))]);
     }

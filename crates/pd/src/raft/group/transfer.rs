@@ -13,6 +13,13 @@ pub(super) struct Probe {
 }
 
 impl Group {
+    /// Returns true if `message` transfers this member's leadership of the current term.
+    pub fn ends_term(&self, message: &GroupMessage) -> bool {
+        let is_transfer =
+            |raft: &proto::ferrite_raft::RaftMessage| raft.kind == MessageType::MsgTimeoutNow as u32 && raft.term == self.term();
+        !self.lease_allowed && message.raft.as_ref().is_some_and(is_transfer)
+    }
+
     pub(super) fn on_transfer_leader(&mut self, to: MemberId) {
         if self.can_transfer_to(to) {
             let (term, deadline_tick) = (self.term(), self.ticks + u64::from(ELECTION_TICKS));

@@ -76,6 +76,7 @@ impl Transaction {
             lock_only_if_exists,
             min_commit_ts: Ts(0),
             allow_conflict: self.mode.allow_conflict,
+            expiry_time: base::WallTime(0),
             resource_group_tag: Bytes::new(),
         };
         if self.mode.retries_statement {

@@ -133,6 +133,7 @@ fn pessimistic_lock(key: &'static str, start_ts: Ts) -> Command {
         lock_only_if_exists: false,
         min_commit_ts: Ts(0),
         allow_conflict: false,
+        expiry_time: base::WallTime(0),
         resource_group_tag: Bytes::new(),
     })
 }

@@ -116,6 +116,7 @@ fn lock(key: &'static str, start_ts: Ts) -> Command {
         lock_only_if_exists: false,
         min_commit_ts: Ts(0),
         allow_conflict: false,
+        expiry_time: base::WallTime(0),
         resource_group_tag: Default::default(),
     })
 }

@@ -142,6 +142,18 @@ async fn a_get_of_the_latest_version_asks_pd_close_to_the_expiry() {
 }
 
 #[tokio::test]
+async fn a_batch_get_of_the_latest_versions_asks_pd_first() {
+    let store = Store::start().await;
+    store.put("k", until(1_900)).await.unwrap();
+    store.tso.store(Ts::compose(1_900_000, 0).0, SeqCst);
+    let found = store
+        .txn
+        .batch_get(&call(), vec!["k".into()], ReadOptions::snapshot(Ts::MAX), false)
+        .await;
+    assert_eq!(found.unwrap(), []);
+}
+
+#[tokio::test]
 async fn a_recovery_of_pd_expires_nothing_early() {
     let store = Store::start().await;
     store.put("old", Ttl::For(600_000)).await.unwrap();

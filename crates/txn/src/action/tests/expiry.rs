@@ -140,6 +140,23 @@ fn inserts_and_locks_find_an_expired_key_absent() {
 }
 
 #[test]
+fn a_lock_at_an_earlier_timestamp_conflicts_with_an_expiry_that_has_passed() {
+    let lock_at = |ts| {
+        Store::with_expiring_key().lock(PessimisticLock {
+            return_values: true,
+            expiry_time: base::WallTime(Ts(expiry()).physical_ms()),
+            ..pessimistic_lock(&["k"], 20, ts)
+        })
+    };
+    let error = lock_at(expiry() - 1).unwrap_err();
+    assert!(
+        matches!(error, Error::WriteConflict { conflict_commit_ts, .. } if conflict_commit_ts == Ts(expiry())),
+        "{error:?}"
+    );
+    assert!(!lock_at(expiry()).unwrap()[0].exists);
+}
+
+#[test]
 fn a_key_that_expires_during_a_transaction_fails_no_assertion() {
     for assertion in [Assertion::Exists, Assertion::NotExists] {
         let mut store = Store::with_expiring_key();

@@ -138,7 +138,7 @@ fn etcd_full() -> Outcome {
     site.finish()
 }
 
-/// The clock of a region's leader is an hour ahead, while its sweep passes a value that has half an hour left.
+/// The clock of a node that leads PD and all regions is an hour ahead, while its sweep passes a value that has half an hour left.
 fn clock_skew() -> Outcome {
     let mut site = Site::stopped("server.expired-sweep = '1s'", |launch, dir| {
         let (library, mut compiler) = (dir.join("wrong-clock.so"), Command::new("cc"));
@@ -151,7 +151,7 @@ fn clock_skew() -> Outcome {
         launch.args.extend(["--api-version", "v2"].map(String::from));
     });
     site.boot();
-    site.retry(&["member", "transfer-leader", "pd-1"]);
+    site.retry(&["member", "transfer-leader", "pd-3"]);
     for node in &site.cluster.nodes[..2] {
         site.retry(&["scheduler", "evict-leaders", &node.store_id().to_string()]);
     }
@@ -167,6 +167,7 @@ fn clock_skew() -> Outcome {
     site.until("the store removes an expired value", |site| {
         (site.cluster.nodes[2].metric("ferrite_server_expired_removed_total") > 0.0).then_some(())
     });
+    assert_eq!(site.ctl(&["--keyspace", "0", "get", "lasting"]).trim(), "value");
     std::fs::remove_file(&flag).unwrap();
     site.must_be_healthy();
     assert_eq!(site.ctl(&["--keyspace", "0", "get", "lasting"]).trim(), "value");
