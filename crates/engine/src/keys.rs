@@ -70,6 +70,9 @@ pub const GC_SAFE_POINTS: &[u8] = b"g";
 /// Key in the local family that says which peers must not vote, because the store's disk was rolled back.
 pub const QUARANTINE: &[u8] = b"q";
 
+/// The store's copy of the states and quotas of keyspaces.
+pub const KEYSPACES: &[u8] = b"k";
+
 fn region_local(region: RegionId, what: u8) -> Bytes {
     let mut key = [0u8; 10];
     key[0] = b'r';

@@ -101,6 +101,9 @@ pub struct ServerArgs {
     /// Data directory; created if missing [default: ./ferrite-data].
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
+    /// Record the cluster in this file, and never create another while it exists. Keep it outside the data volume.
+    #[arg(long, value_name = "FILE")]
+    cluster_file: Option<PathBuf>,
     /// API version; cannot change after the first start [default: v1].
     #[arg(long, value_enum)]
     api_version: Option<ApiVersion>,
@@ -214,6 +217,7 @@ impl ServerArgs {
         // A role in the file takes precedence over the role that --join implies.
         set(&mut server.role, if self.config.is_some() { self.role } else { role });
         set(&mut server.data_dir, self.data_dir);
+        set(&mut server.cluster_file, self.cluster_file);
         set(&mut server.api_version, self.api_version);
         set(&mut server.labels, self.labels);
         set(&mut server.addr, self.addr);

@@ -46,6 +46,12 @@ pub enum Failure {
     UpstreamData { dir: PathBuf },
     #[error("{dir} holds a store of cluster {cluster} but no PD data, and a new cluster could not use that store; if a PD member survives, pass its address to --join, and if all are lost, run `ferrite ctl offline found-pd {dir}`", dir = .data_dir.display())]
     PdLost { data_dir: PathBuf, cluster: ClusterId },
+    #[error("{} has no data, but this node has run cluster {cluster}; mount its volume, or to create a new, empty cluster, delete {}", .data_dir.display(), .file.display())]
+    DataMissing {
+        data_dir: PathBuf,
+        cluster: ClusterId,
+        file: PathBuf,
+    },
     #[error(
         "PD's data is older than this store's: PD issues id {next}, but the store already uses {used}; stop PD, and skip ahead with `ferrite ctl offline unsafe-recover-pd`"
     )]

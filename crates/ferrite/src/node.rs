@@ -7,6 +7,7 @@
 //! A rejected start leaves the data as it was. [`PreparedStore`] and [`PreparedPd`] only read their directories, and every check
 //! runs on what they found. Only [`PdNode::start`] and [`StoreNode::start`] create, upgrade or recover a directory.
 
+mod cluster_file;
 mod combined;
 mod entry_port;
 mod key_service;
@@ -212,7 +213,12 @@ impl Node {
                 let checked = combined::prepare_store(config, security, &prepared, store).await;
                 checked.map_err(|error| with_advice(error, true))?;
             }
-            pd = Some(PdNode::start(config, security, prepared, status).await?);
+            let member = PdNode::start(config, security, prepared, status).await?;
+            let (config, cluster) = (config.clone(), member.handle().cluster());
+            if cluster.is_some() {
+                blocking(move || cluster_file::write(&config, cluster)).await?;
+            }
+            pd = Some(member);
         }
         let members = pd.iter().flat_map(|pd| pd.handle().status().members.clone());
         let members = members.flat_map(|member| member.client_urls);

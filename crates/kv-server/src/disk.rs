@@ -2,6 +2,7 @@
 
 pub mod data_dir;
 pub mod disk_space;
+pub mod fingerprint;
 pub mod migrate;
 pub mod pd_copy;
 pub mod private_dir;

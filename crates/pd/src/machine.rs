@@ -440,6 +440,7 @@ impl<T> Machine<T> {
             Request::Tenants(request) => self.on_tenants(now, wall, request, effects),
             Request::Backups => Ok(Step::Reply(Reply::Backups(self.state.backups.clone()))),
             Request::ChangeBackups(change) => self.plan_backups(wall, change),
+            Request::SuspendBackups => self.plan_suspension(),
             Request::Gc(request) => self.plan_gc(wall, request),
         };
         self.finish(token, step, effects);

@@ -59,6 +59,8 @@ pub enum Request {
         members: BTreeSet<MemberId>,
     },
     IsBootstrapped,
+    /// Pauses the schedules, and suspends the claims on directories, until the operator confirms that this copy is the only cluster.
+    SuspendBackups,
     /// Returns the keys at which the store that bootstraps the cluster must split the first regions.
     SplitKeys,
     /// Creates the cluster with its first store and its first regions, which cover all keys in order.

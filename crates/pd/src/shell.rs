@@ -11,13 +11,13 @@
 //! bounded too. A request whose caller has stopped waiting is skipped, so retries do not queue behind their own predecessors.
 
 pub mod clock;
-mod events;
+pub mod events;
 mod inline;
 mod timestamps;
 mod writer;
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::sync::{Arc, Weak};
 use std::thread::JoinHandle;
@@ -30,7 +30,7 @@ use proto::ferrite_pd::{self as record, GroupBatch, GroupMessage};
 pub use self::inline::InlinePd;
 use crate::agreed_time::AgreedTime;
 use crate::machine::{Effects, Event, HeartbeatRequest, Machine, Options, Status};
-use crate::raft::group::{self, Group, NumberedWrite, TICK};
+use crate::raft::group::{self, Group, NumberedWrite, TICK, VoteFloor};
 use crate::raft::log::file::FileLog;
 use crate::raft::log::{self, LogEvent, Proposal};
 use crate::request::{Reply, Request};
@@ -102,6 +102,12 @@ impl Handle {
         Handle { inbox: Arc::new(inbox) }
     }
 
+    /// Restricts the votes of a member that has not started yet.
+    pub fn with_vote_floor(self, floor: VoteFloor) -> Handle {
+        *self.inbox.vote_floor.lock() = Some(floor);
+        self
+    }
+
     /// Returns the cluster id, which is zero until the first leader has initialized the cluster.
     pub fn cluster(&self) -> ClusterId {
         self.status().cluster
@@ -124,7 +130,12 @@ impl Handle {
 
     /// Returns this member's current Raft term.
     pub fn term(&self) -> u64 {
-        self.inbox.term.load(Ordering::Relaxed)
+        self.progress().term
+    }
+
+    /// Returns this member's term and the end of its log. They are zero until it has started.
+    pub fn progress(&self) -> VoteFloor {
+        *self.inbox.progress.lock()
     }
 
     /// Returns how long the log write in progress has waited for the disk, or else how long the last one took.
@@ -231,11 +242,12 @@ pub struct Pd {
 impl Pd {
     /// Starts a member that has already entered a group. `handle` must not have been started before.
     pub fn start(handle: Handle, log: FileLog, options: Options, transport: impl Transport, seed: u64, fatal: Fatal) -> Pd {
+        let floor = handle.inbox.vote_floor.lock().take().unwrap_or_default();
         let identity = &log.stored().identity;
         assert_eq!(identity.member, options.member, "the log belongs to another member");
         let snapshot = &log.stored().snapshot;
         let machine = Machine::new(options, State::from_record(snapshot.state.clone()), snapshot.position.index);
-        let group = Group::new(log.stored(), seed, MonoTime::now());
+        let group = Group::new(log.stored(), seed, MonoTime::now()).with_vote_floor(floor);
         let time = AgreedTime::new(identity.member.0, MonoTime::now(), WallTime::now());
         // Bounded by `IN_FLIGHT_MAX` and `MESSAGES_MAX`, as the module documentation explains.
         let (tasks, queue) = mpsc::channel();
@@ -293,7 +305,9 @@ struct Inbox {
     in_flight: AtomicUsize,
     /// The number of messages queued for the thread `pd-raft`.
     messages: AtomicUsize,
-    term: AtomicU64,
+    progress: Mutex<VoteFloor>,
+    /// Until the member starts.
+    vote_floor: Mutex<Option<VoteFloor>>,
     is_forked: AtomicBool,
     status: Mutex<Arc<Status>>,
     status_changed: Condvar,
@@ -425,7 +439,7 @@ impl Inbox {
             return;
         }
         *self.status.lock() = status.clone();
-        events::on_status(&old, &status, self.term.load(Ordering::Relaxed));
+        events::on_status(&old, &status, self.progress.lock().term);
         self.status_changed.notify_all();
         self.status_listeners.lock().retain_mut(|listener| listener());
     }
@@ -557,7 +571,7 @@ impl<T: Transport> RaftThread<T> {
             let old = (self.group.role(), self.group.term());
             let step = self.group.step(MonoTime::now(), std::mem::take(&mut events));
             events::on_step(old, (self.group.role(), self.group.term()));
-            self.inbox.term.store(self.group.term(), Ordering::Relaxed);
+            *self.inbox.progress.lock() = self.group.progress();
             self.inbox.is_forked.store(self.group.is_forked(), Ordering::Relaxed);
             self.time.update(MonoTime::now(), WallTime::now(), &self.group.voters());
             self.inbox.clock.set(self.time.origin());

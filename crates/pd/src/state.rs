@@ -145,9 +145,23 @@ impl State {
                 crate::backups::apply(Arc::make_mut(&mut self.backups), c)?;
                 return Ok(Reply::Backups(self.backups.clone()));
             }
+            Command::SuspendBackups(_) => self.suspend_backups(),
             Command::CreateKeyspace(c) => return self.keyspaces.create(c).map(|made| Reply::Keyspaces(vec![made])),
         }
         Ok(Reply::Done)
+    }
+
+    /// Pauses the schedules, and suspends the claims on directories, until the operator confirms the move.
+    pub(crate) fn suspend_backups(&mut self) {
+        let stopped = self.clock_map.time_of_ms(self.tso_bound_ms);
+        crate::backups::on_move(Arc::make_mut(&mut self.backups), stopped.0);
+        let put = proto::etcdserverpb::PutRequest {
+            key: proto::identity::MOVED.into(),
+            ..proto::etcdserverpb::PutRequest::default()
+        };
+        let kind = Some(record::etcd_command::Kind::Put(put));
+        // A full store rejects the marks of all claims too.
+        let _is_full = self.etcd.apply(&record::EtcdCommand { kind });
     }
 
     fn init(&mut self, init: &record::Init) -> Result<(), Error> {

@@ -313,7 +313,7 @@ const PROGRESS: &[&str] = &[
 ];
 
 /// Sites of the `members` workload.
-const MEMBERS: [&str; 14] = [
+const MEMBERS: [&str; 15] = [
     "pd_crash",
     "pd_crash_lost_writes",
     "pd_restart",

@@ -10,3 +10,9 @@ pub const RAFT_LOG_SECTORS: Gate = Gate {
     level: ClusterLevel(7),
     feature: "a Raft log in sectors",
 };
+
+/// A cluster that starts from a copy of all its PD members suspends its backups.
+pub const SUSPEND_BACKUPS: Gate = Gate {
+    level: ClusterLevel(7),
+    feature: "suspending the backups of a copy",
+};

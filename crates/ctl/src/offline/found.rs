@@ -52,6 +52,7 @@ pub fn found(
         clock_map: pd_copy::read_clock_map(&*disk.engine)?,
         // A higher one would let GC pass locks that are not resolved yet.
         safe_point: pd_copy::read_safe_points(&*disk.engine)?.lowest(),
+        keyspaces: pd_copy::read_keyspaces(&*disk.engine)?,
         regions: facts
             .into_iter()
             .filter(|facts| facts.state.holds_range() && !facts.is_removed())
@@ -73,6 +74,10 @@ pub fn found(
         .begin(begun)
         .context("write the initial PD state")?;
     eprintln!("done: start this process first, with --role all, then the others");
+    eprintln!(
+        "GC is paused until you run `ferrite ctl gc remove {}`",
+        recovery::REBUILT_BARRIER
+    );
     Ok(true)
 }
 

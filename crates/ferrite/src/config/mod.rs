@@ -67,6 +67,9 @@ section! { "server",
         pub role: Role = Role::All,
         /// Data directory, created if missing. Only one process can use it at a time.
         pub data_dir: PathBuf = PathBuf::from("ferrite-data"),
+        /// A file outside the data directory's volume, in which a PD member records its cluster. While the file exists, an empty data
+        /// directory only joins that cluster, and never creates one. Empty disables it. The package's unit sets it.
+        pub cluster_file: PathBuf = PathBuf::new(),
         /// Listen address of the store, for clients and other stores. Port 0 picks a free port.
         pub addr: String = "127.0.0.1:20160".into(),
         /// The store's `host:port` as others reach it. Defaults to `addr`; required if that is 0.0.0.0.

@@ -1,5 +1,6 @@
 //! Runs the PD member of a process: its on-disk state, threads and listeners.
 
+mod copy;
 mod failed_stores;
 pub(super) mod floor;
 mod join_file;
@@ -14,6 +15,7 @@ use std::time::Duration;
 use anyhow::Context;
 use base::{ClusterId, ClusterLevel, MonoTime};
 use dashboard::{Obstacle, Readiness};
+use kv_server::disk::fingerprint::Fingerprint;
 use kv_server::pd_client::StorePd;
 use net::listen::{self, Listener, Served};
 use net::security::Security;
@@ -70,6 +72,7 @@ impl PdNode {
             peer_address,
             mut me,
             plan,
+            copy,
             ..
         } = prepared;
         let (dir, dialer) = (dir.as_path(), &security.dialer);
@@ -81,7 +84,8 @@ impl PdNode {
         {
             me.name = known.name;
         }
-        let handle = Handle::not_started(MemberId(me.id));
+        let findings = copy.unwrap_or_default();
+        let handle = Handle::not_started(MemberId(me.id)).with_vote_floor(findings.floor);
         // The member may serve requests before it has replayed its log.
         if !log.stored().is_empty() {
             security.tenants.assume_unchanged();
@@ -90,11 +94,12 @@ impl PdNode {
         let (mode, identity) = (bootstrap_mode(config), initial_identity(config, log.stored()));
         let needs_group = identity.group == 0;
         let cluster = if needs_group {
-            store_cluster(dir, &status.encryption).await?
+            earlier_cluster(config, dir, &status.encryption).await?
         } else {
             None
         };
         let peers = Peers::new(handle.clone(), me.clone(), identity).with_store_cluster(cluster);
+        let peers = peers.with_log(log.stored(), copy.is_some());
         let survey = health::LatestSurvey::default();
         let collector = dashboard::Collector::new(
             handle.clone(),
@@ -174,6 +179,12 @@ impl PdNode {
         }
         if config.writes_join_file {
             join_file::write(&config.server.data_dir, &handle.status().members).await;
+        }
+        let settled = copy::settle(Fingerprint::of(dir), findings, handle.clone());
+        if findings.floor.is_reached_by(handle.progress().log_end) {
+            settled.await;
+        } else {
+            tasks.push(tokio::spawn(settled));
         }
         register_status(&handle, &address, status);
         status.part_ready(PD);
@@ -287,9 +298,12 @@ fn bootstrap_mode(config: &Config) -> Bootstrap {
     }
 }
 
-/// Returns the cluster of the store that shares a data directory with the PD directory `dir`, if there is one.
-async fn store_cluster(dir: &Path, encryption: &Arc<Encryption>) -> anyhow::Result<Option<ClusterId>> {
-    super::store::stored_cluster(&dir.with_file_name("store"), encryption).await
+/// Returns the cluster that a member without data in `dir` must join: that of the store beside it, or else the node's last one.
+async fn earlier_cluster(config: &Config, dir: &Path, encryption: &Arc<Encryption>) -> anyhow::Result<Option<ClusterId>> {
+    match super::store::stored_cluster(&dir.with_file_name("store"), encryption).await? {
+        None => super::cluster_file::read(config),
+        of_store => Ok(of_store),
+    }
 }
 
 /// Returns the identity with which the member starts. Its group is 0 if the member must look for one.
@@ -326,10 +340,16 @@ async fn enter_group(
 /// Waits until the other members determine the first log of `me`. Fails if none of them belongs to `cluster`.
 async fn initial_log(config: &Config, cluster: Option<ClusterId>, me: &Member, dialer: &Dialer) -> Result<Stored, Failure> {
     let found = bootstrap::initial_log(&bootstrap_mode(config), me, cluster, dialer).await;
-    let (stored, members) = found.ok_or_else(|| Failure::PdLost {
-        data_dir: config.server.data_dir.clone(),
-        cluster: cluster.unwrap_or_default(),
-    })?;
+    let (data_dir, cluster) = (config.server.data_dir.clone(), cluster.unwrap_or_default());
+    let Some((stored, members)) = found else {
+        let file = config.server.cluster_file.clone();
+        let is_missing = !data_dir.join("store").exists() && !file.as_os_str().is_empty();
+        return Err(if is_missing {
+            Failure::DataMissing { data_dir, cluster, file }
+        } else {
+            Failure::PdLost { data_dir, cluster }
+        });
+    };
     floor::check_group(&members, dialer).await?;
     Ok(stored)
 }

@@ -5,6 +5,7 @@ mod admission;
 mod backups;
 mod bootstrap;
 mod connection;
+mod copy;
 mod disk;
 mod duplicate;
 mod feeds;
@@ -105,7 +106,7 @@ impl StoreNode {
         admission::check(config, security, &prepared, &view).await?;
 
         let disk = Disk::open(config, &prepared.dir, prepared.staged.take(), &status.encryption).await?;
-        let registration = Registration::new(config, &prepared, &view, &disk, &*pd.link, &security.dialer).await?;
+        let registration = Registration::new(config, &prepared, &view, &disk, &*pd.link, security).await?;
         breaks::date_offline_breaks(&*pd.link, disk.engine.clone()).await?;
         let engine = disk.engine.clone();
         let knows_safe_point = blocking(move || migrate::knows_safe_point(&*engine)).await?;

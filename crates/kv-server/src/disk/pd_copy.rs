@@ -1,4 +1,5 @@
-//! The parts of PD's state that must survive the loss of PD: the jumps of the TSO, and the GC safe points.
+//! The parts of PD's state that must survive the loss of PD: the jumps of the TSO, the GC safe points, and the keyspaces' states
+//! and quotas.
 //!
 //! Each store keeps a copy in its engine. All functions may block.
 
@@ -9,6 +10,7 @@ use pd::tso::{decode_jumps, encode_jumps};
 use prost::Message;
 use proto::ferrite_clock::Jumps;
 use proto::ferrite_raft as wire;
+use proto::ferrite_tenant::{KeyspacePolicy, Policy};
 use txn::gc::{SafePoint, SafePoints};
 
 pub fn read_clock_map(engine: &dyn Engine) -> anyhow::Result<ClockMap> {
@@ -41,6 +43,27 @@ pub fn raise_safe_points(engine: &dyn Engine, learned: &[SafePoints]) -> anyhow:
     stored.keyspaces.retain(|_, ts| *ts != shared);
     write(engine, keys::GC_SAFE_POINTS, &stored).context("save the GC safe points")?;
     Ok(stored.into())
+}
+
+pub fn read_keyspaces(engine: &dyn Engine) -> anyhow::Result<Vec<KeyspacePolicy>> {
+    let stored: Policy = read(engine, keys::KEYSPACES).context("read the store's copy of the keyspaces")?;
+    Ok(stored.keyspaces)
+}
+
+/// Replaces the keyspaces durably, unless they are the same.
+pub fn write_keyspaces(engine: &dyn Engine, keyspaces: Vec<KeyspacePolicy>) -> anyhow::Result<()> {
+    if read_keyspaces(engine).is_ok_and(|stored| stored == keyspaces) {
+        return Ok(());
+    }
+    write(
+        engine,
+        keys::KEYSPACES,
+        &Policy {
+            keyspaces,
+            ..Policy::default()
+        },
+    )
+    .context("save the keyspaces")
 }
 
 fn read<M: Message + Default>(engine: &dyn Engine, key: &[u8]) -> anyhow::Result<M> {

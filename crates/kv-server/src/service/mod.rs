@@ -32,7 +32,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use base::priority::Priority;
-use base::{ClusterId, MonoTime, StoreId, WallTime, runtime};
+use base::{ClusterId, MonoTime, StoreId, runtime};
 use engine::kv::Kv;
 use net::limits::{self, Admission};
 use net::listen;

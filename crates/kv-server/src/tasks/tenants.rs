@@ -26,6 +26,7 @@ use proto::revocation;
 use raftstore::shell::RaftStore;
 use storage::ApiVersion;
 use storage::txn::Txn;
+use tokio::task::JoinHandle;
 use tracing::{debug, warn};
 
 use self::exchange::Exchange;
@@ -34,6 +35,7 @@ pub use self::meter::Quotas;
 pub(crate) use self::meter::{Lane, Meter, Meters};
 pub use self::space::destroy_keyspace;
 use self::survey::Survey;
+use crate::disk::pd_copy;
 use crate::pd_client::{self, PdLink, deadline};
 
 /// The interval between reports to PD, which is also how long a change takes to arrive.
@@ -52,6 +54,9 @@ pub struct Enforcer {
     survey: Option<Survey>,
     dir: PathBuf,
     has_marker: bool,
+    /// The version of the policy whose keyspaces the engine has, and the write of a newer one.
+    saved_version: Option<u64>,
+    saving: Option<JoinHandle<Option<u64>>>,
     /// The version of the policy that PD had last, and revocations of this node that it lacks.
     lost: Option<(u64, Vec<Revocation>)>,
     /// The [`RaftStore::led_version`] of the regions in `exchange`.
@@ -96,6 +101,8 @@ impl Enforcer {
             engine,
             dir: dir.to_owned(),
             has_marker: dir.join(MARKER).exists(),
+            saved_version: None,
+            saving: None,
             lost: None,
             led_version: None,
             reported_at: MonoTime::now(),
@@ -148,6 +155,7 @@ impl Enforcer {
         // The marker and the quotas come first, because installing a policy confirms it.
         self.update_marker(is_on(policy, was_enforced)).await;
         self.registry.install(policy);
+        self.maybe_save_keyspaces(policy).await;
         if self.lost.as_ref().is_none_or(|(version, _)| *version != policy.version) {
             let mut lost = revocation::missing(&policy.revocations, &self.registry.revoked().list());
             lost.truncate(revocation::PER_REQUEST_MAX);
@@ -175,6 +183,29 @@ impl Enforcer {
         survey.maybe_poll(&mut exchange.parts, policy);
         survey.measure(&mut exchange.parts).await;
         usage
+    }
+
+    /// Does not wait for the disk, which must not delay grants. After a failure, the next call tries again.
+    async fn maybe_save_keyspaces(&mut self, policy: &Policy) {
+        if let Some(saving) = self.saving.take_if(|saving| saving.is_finished()) {
+            self.saved_version = saving.await.ok().flatten();
+        }
+        let version = Some(policy.version);
+        let Some(engine) = self
+            .engine
+            .clone()
+            .filter(|_| self.saving.is_none() && self.saved_version != version)
+        else {
+            return;
+        };
+        let keyspaces = policy.keyspaces.clone();
+        self.saving = Some(tokio::task::spawn_blocking(move || {
+            let saved = pd_copy::write_keyspaces(&*engine, keyspaces);
+            saved
+                .inspect_err(|error| warn!(error = format!("{error:#}"), "failed to save the keyspaces; will retry"))
+                .ok()
+                .and(version)
+        }));
     }
 
     /// After a failure, the next call tries again.

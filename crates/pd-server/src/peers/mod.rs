@@ -8,7 +8,8 @@ use base::{ClusterId, ClusterLevel, RegionId, StoreId};
 use futures::StreamExt;
 use net::tenants::Caller;
 use parking_lot::Mutex;
-use pd::log::Identity;
+use pd::group::VoteFloor;
+use pd::log::{Identity, Stored};
 use pd::{ClusterRequest, Handle, ManualRequest, MemberId, Reply, Request};
 use proto::ferrite_pd::pd_peers_server::{PdPeers, PdPeersServer};
 use proto::ferrite_pd::*;
@@ -39,6 +40,9 @@ pub struct Peers {
     identity: Arc<Mutex<Identity>>,
     moving: Option<LogEnd>,
     store_cluster: Option<ClusterId>,
+    /// The term and the log on disk at the start.
+    stored: VoteFloor,
+    is_copy: bool,
 }
 
 impl Peers {
@@ -50,6 +54,8 @@ impl Peers {
             identity: Arc::new(Mutex::new(identity)),
             moving: None,
             store_cluster: None,
+            stored: VoteFloor::default(),
+            is_copy: false,
         }
     }
 
@@ -62,6 +68,13 @@ impl Peers {
     /// Reports the cluster of this process's store until the member enters a group. See [`bootstrap`].
     pub fn with_store_cluster(mut self, cluster: Option<ClusterId>) -> Peers {
         self.store_cluster = cluster;
+        self
+    }
+
+    /// Reports the member's log until it has started, and whether that log is a copy.
+    pub fn with_log(mut self, stored: &Stored, is_copy: bool) -> Peers {
+        let (term, log_end) = (stored.hard_state.term, pd::recovery::last(stored));
+        (self.stored, self.is_copy) = (VoteFloor { term, log_end }, is_copy);
         self
     }
 
@@ -105,6 +118,15 @@ impl Peers {
     }
 }
 
+/// Returns the term and the log of the member that has sent `response`.
+pub fn progress_of(response: &HelloAnswer) -> VoteFloor {
+    let LogEnd { term, index } = response.log_end.unwrap_or_default();
+    VoteFloor {
+        term: response.term,
+        log_end: raftstore::log::LogPosition { index, term },
+    }
+}
+
 #[tonic::async_trait]
 impl PdPeers for Peers {
     async fn raft(&self, call: Call<Streaming<GroupBatch>>) -> Result<Response<Done>, Status> {
@@ -119,7 +141,15 @@ impl PdPeers for Peers {
 
     async fn hello(&self, _: Call<HelloRequest>) -> Result<Response<HelloAnswer>, Status> {
         let Identity { group, founders, .. } = self.identity.lock().clone();
+        let VoteFloor { term, log_end } = self.stored.max(self.handle.progress());
         Ok(Response::new(HelloAnswer {
+            term,
+            log_end: Some(LogEnd {
+                term: log_end.term,
+                index: log_end.index,
+            }),
+            has_leader: self.handle.status().leader.is_some(),
+            is_copy: self.is_copy,
             me: Some(self.me.clone()),
             group,
             founders,

@@ -15,6 +15,14 @@ impl<T> Machine<T> {
         })
     }
 
+    pub(super) fn plan_suspension(&self) -> Result<Step, Error> {
+        let allowed = self.state.level.require(base::level::gates::SUSPEND_BACKUPS);
+        allowed.map_err(|error| Error::Invalid {
+            reason: error.to_string(),
+        })?;
+        Ok(Step::Propose(Command::SuspendBackups(true)))
+    }
+
     pub(super) fn maybe_lose_agents(&mut self, now: MonoTime, wall: WallTime, effects: &mut Effects<T>) {
         if self.is_ready() && self.has_lease(now) {
             // The job lease of a lost run has expired by then, so its successor need not wait.

@@ -51,6 +51,7 @@ pub(super) fn affects_scheduling(command: &Command) -> bool {
         | Command::SetExternalTs(_)
         | Command::Tenants(_)
         | Command::Backups(_)
+        | Command::SuspendBackups(_)
         | Command::ChangeMember(_) => false,
     }
 }

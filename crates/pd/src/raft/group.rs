@@ -54,6 +54,7 @@ use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
 use self::storage::Storage;
+pub use self::vote_floor::VoteFloor;
 use crate::MemberId;
 use crate::injected_bugs::{self, Bug};
 use crate::raft::log::{Error, HardState, LogEvent, Proposal, ProposalId, Snapshot, Stored, Write};
@@ -66,6 +67,7 @@ mod storage;
 #[cfg(test)]
 mod tests;
 mod transfer;
+mod vote_floor;
 
 /// The interval between ticks. Timeouts are counted in ticks, so ticks must never come faster, even after a pause.
 pub const TICK: Duration = Duration::from_millis(100);
@@ -146,6 +148,7 @@ pub struct Group {
     /// this tick after a leader's message.
     votes_from: MonoTime,
     votes_from_tick: u64,
+    vote_floor: VoteFloor,
     /// The role that was last reported to the machine.
     role: Role,
     /// When this member became leader, and at which tick.
@@ -231,6 +234,7 @@ impl Group {
             campaign_retries: 0,
             votes_from,
             votes_from_tick: 0,
+            vote_floor: VoteFloor::default(),
             role: Role::default(),
             led_from: now,
             led_from_tick: 0,
@@ -543,7 +547,9 @@ impl Group {
                 return;
             }
         }
-        let Some(mut raft) = message::from_wire(wire) else { return };
+        let Some(mut raft) = message::from_wire(wire).filter(|raft| !self.is_below_vote_floor(raft)) else {
+            return;
+        };
         if let Some(index) = message::lost_index(&raft, self.term(), self.last_index()) {
             fx.failed = Some(Error::LostEntries { index });
             return;

@@ -1,15 +1,16 @@
 //! Restarts PD from one member: after most members are lost, after all are lost, and after the cluster moved to new addresses.
 
-use std::sync::Arc;
-
 use base::clock_map::{Jump, JumpCause};
 use base::{ClockMap, ClusterId, ClusterLevel, Ts, WallTime};
-use proto::etcdserverpb::PutRequest;
 use proto::ferrite_pd as record;
+use proto::ferrite_pd::command::Kind as Command;
+use proto::ferrite_tenant::{Adoption, Change, KeyspacePolicy, Policy, change};
+use proto::keyspacepb::KeyspaceMeta;
 use proto::metapb::Region;
 use raftstore::log::LogPosition;
 pub use raftstore::unsafe_recovery::OFFLINE_IDS;
 
+use crate::MemberId;
 use crate::cluster::keyspaces::Keyspaces;
 use crate::cluster::regions::{Directory, KeyRange, RegionInfo};
 use crate::gc::clock::{GAP_MIN_MS, Gaps};
@@ -17,10 +18,12 @@ use crate::injected_bugs::{self, Bug};
 use crate::raft::log::{Error, FOUNDING, Stored, command_of};
 use crate::state::State;
 use crate::tso::{RECOVERY_SKIP_MS, encode_jumps};
-use crate::{MemberId, backups};
 
 /// The number of ids to skip, because lost members may have issued them. It is far more than a cluster uses while a member lags.
 const IDS_SKIPPED: u64 = 1 << 30;
+
+/// The GC barrier of a rebuilt PD, which has forgotten the other barriers, and may have forgotten longer life times.
+pub const REBUILT_BARRIER: &str = "found-pd";
 
 /// Returns the log with which this member continues as the only one. All its entries are applied, committed or not, because no
 /// other member is left to consult. Returns `None` if its own log says that it is not a member.
@@ -53,24 +56,11 @@ pub fn moved(stored: &Stored, me: record::Member, group: u64) -> Result<Stored, 
     state.members = [(stored.identity.member, me.clone())].into();
     state.unconfirmed_stores = state.stores.keys().copied().collect();
     if !injected_bugs::on(Bug::MovedClusterKeepsSchedules) {
-        suspend_backups(&mut state);
+        state.suspend_backups();
     }
     let mut moved = restart_alone(stored, me, &state);
     moved.identity.group = group;
     Ok(moved)
-}
-
-/// Pauses the schedules, and suspends the claims on directories, until the operator confirms the move.
-fn suspend_backups(state: &mut State) {
-    let stopped = state.clock_map.time_of_ms(state.tso_bound_ms);
-    backups::on_move(Arc::make_mut(&mut state.backups), stopped.0);
-    let put = PutRequest {
-        key: proto::identity::MOVED.into(),
-        ..PutRequest::default()
-    };
-    let kind = Some(record::etcd_command::Kind::Put(put));
-    // A full store rejects the marks of all claims too.
-    let _is_full = state.etcd.apply(&record::EtcdCommand { kind });
 }
 
 fn restart_alone(stored: &Stored, me: record::Member, state: &State) -> Stored {
@@ -111,6 +101,8 @@ pub struct Seen {
     pub clock_map: ClockMap,
     /// A GC safe point that the lost PD had reached for every key.
     pub safe_point: Ts,
+    /// The keyspaces that had a quota or were not enabled.
+    pub keyspaces: Vec<KeyspacePolicy>,
 }
 
 /// Returns the log of the first member of a new group, built from one store after all PD data was lost. PD learns the other
@@ -145,14 +137,44 @@ pub fn rebuild_from_store(member: MemberId, seen: Seen, max_peer_count: u32, now
         max_peer_count,
         keyspace_id_next: keyspaces.id_next(),
         feature_level: seen.level.into(),
+        pins: vec![record::Pin {
+            name: REBUILT_BARRIER.to_owned(),
+            ts: seen.safe_point.0,
+            ..record::Pin::default()
+        }],
         ..record::State::default()
     };
+    let state = with_keyspaces(state, seen.keyspaces, now);
     // The member registers its name and addresses once it leads.
     let me = record::Member {
         id: member.0,
         ..record::Member::default()
     };
     (!known.is_empty()).then(|| Stored::beginning(member, vec![me], vec![member.0], FOUNDING, state))
+}
+
+/// Adds the keyspaces with their quotas. One that was not enabled is disabled.
+fn with_keyspaces(record: record::State, keyspaces: Vec<KeyspacePolicy>, now: WallTime) -> record::State {
+    if keyspaces.is_empty() {
+        return record;
+    }
+    let meta = |keyspace: &KeyspacePolicy| KeyspaceMeta {
+        id: keyspace.id,
+        name: keyspace.name.clone(),
+        state: keyspace.state,
+        ..KeyspaceMeta::default()
+    };
+    let adoption = Adoption {
+        keyspaces: keyspaces.iter().map(meta).collect(),
+        policy: Some(Policy {
+            keyspaces,
+            ..Policy::default()
+        }),
+    };
+    let (mut state, kind) = (State::from_record(record), Some(change::Kind::Adopt(adoption)));
+    let adopted = state.apply(&Command::Tenants(Change { now_ms: now.0, kind }));
+    adopted.expect("PD has accepted these keyspaces before");
+    state.to_record()
 }
 
 /// Returns the large jumps as gaps. Otherwise GC would count them as age, and collect versions within their life time.
@@ -299,6 +321,7 @@ mod tests {
             keyspace: 70_000,
             clock_map: ClockMap::default(),
             safe_point: Ts(40),
+            keyspaces: Vec::new(),
         };
         assert_eq!(rebuild_from_store(MemberId(1), seen(Vec::new()), 3, WallTime(1)), None);
         let regions = vec![region(10, "a", "m", 3), region(12, "c", "f", 2), region(14, "m", "", 2)];

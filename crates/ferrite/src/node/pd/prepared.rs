@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use base::{ClusterId, ClusterLevel};
+use kv_server::disk::fingerprint::Fingerprint;
 use net::listen;
 use net::security::Security;
 use pd::log::Stored;
@@ -15,7 +16,7 @@ use pd_server::peers::relocate::Plan;
 use proto::ferrite_pd::Member;
 use proto::ferrite_tenant::Enforcement;
 
-use super::{bootstrap_mode, floor, initial_identity, initial_log, relocate, serve_peers, store_cluster};
+use super::{bootstrap_mode, copy, earlier_cluster, floor, initial_identity, initial_log, relocate, serve_peers};
 use crate::config::{Config, strip_scheme};
 use crate::encryption::Encryption;
 use crate::failure::Failure;
@@ -38,6 +39,8 @@ pub struct PreparedPd {
     pub(super) me: Member,
     /// `None` unless the member has a new address.
     pub(super) plan: Option<Plan>,
+    /// `None` unless its directory is a copy that continues in the same group.
+    pub(super) copy: Option<copy::Findings>,
     /// The result of its whole log.
     state: State,
 }
@@ -59,8 +62,8 @@ impl PdPorts {
 }
 
 impl PreparedPd {
-    /// Inspects `dir`, which need not exist. Waits for the other members if this one has moved, has lost its data, or has data
-    /// below the floor. `own_store` is the address of the store in the same process.
+    /// Inspects `dir`, which need not exist. Waits for the other members if this one has moved, is a copy, has lost its data, or
+    /// has data below the floor. `own_store` is the address of the store in the same process.
     pub async fn new(
         config: &Config,
         security: &Security,
@@ -109,8 +112,17 @@ impl PreparedPd {
             listener.stop(config.server.drain.0).await;
             waited.map_err(Failure::TooOld)?;
         }
+        let (fingerprint, mut copy) = (Fingerprint::of(dir), None);
+        if state.cluster.is_some() && plan.is_none_or(|plan| plan == Plan::Stay) && fingerprint.is_copy()? {
+            let handle = Handle::not_started(identity.member);
+            let peers = Peers::new(handle.clone(), me.clone(), identity.clone()).with_log(&stored, true);
+            let listener = serve_peers(config, security, ports.for_peers().try_clone()?, &handle, &peers)?;
+            let found = copy::ask_members(&fingerprint, &me, identity.group, &state, &security.dialer).await;
+            listener.stop(config.server.drain.0).await;
+            copy = Some(found?);
+        }
         if identity.group == 0
-            && let Some(cluster) = store_cluster(dir, encryption).await?
+            && let Some(cluster) = earlier_cluster(config, dir, encryption).await?
         {
             // Other members that have lost their data too need this one's response to give up.
             let handle = Handle::not_started(identity.member);
@@ -127,6 +139,7 @@ impl PreparedPd {
             peer_address,
             me,
             plan,
+            copy,
             state,
         })
     }

@@ -8,13 +8,14 @@ use base::{StoreId, WallTime};
 use kv_server::disk::{migrate, pd_copy};
 use kv_server::pd_client::{PdLink, deadline, peers};
 use kv_server::tasks::marks::Marks;
+use net::security::Security;
 use proto::API_LABEL;
 use proto::metapb::{Store, StoreLabel};
-use tls::Dialer;
 use tracing::warn;
 use txn::gc::SafePoint;
 
 use super::admission::ClusterView;
+use super::copy::Waiter;
 use super::disk::{Disk, record_api_version};
 use super::prepared::{PreparedStore, id_max};
 use super::rollback;
@@ -42,7 +43,7 @@ impl Registration {
         view: &ClusterView,
         disk: &Disk,
         link: &dyn PdLink,
-        dialer: &Dialer,
+        security: &Security,
     ) -> anyhow::Result<Registration> {
         let id = match store.identity {
             Some(identity) => identity.store,
@@ -50,7 +51,14 @@ impl Registration {
         };
         // After a crash, the Raft log can have regions that the engine lacks.
         view.check_pd_is_current(id_max(id, disk.log.regions()))?;
-        let marks = rollback::check(id, store, &view.stores, disk, link, dialer).await?;
+        let waiter = Waiter {
+            config,
+            security,
+            store,
+            id,
+            link,
+        };
+        let marks = rollback::check(&waiter, &view.stores, disk).await?;
         let meta = Store {
             ferrite_log_mark: Some(marks.latest()),
             ..meta(config, id, &store.address)

@@ -4,41 +4,35 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context;
-use base::StoreId;
+use kv_server::disk::fingerprint::Fingerprint;
 use kv_server::pd_client::{PdLink, deadline};
 use kv_server::tasks::marks::{Marks, Witnesses};
 use pd::stores::has_address;
 use proto::metapb::Store;
 use raftstore::region::quarantine::Quarantine;
 use raftstore::store::write_quarantine;
-use tls::Dialer;
 use tracing::error;
 
+use super::copy::Waiter;
 use super::disk::Disk;
-use super::prepared::PreparedStore;
 use crate::failure::Failure;
 use crate::node::{STORE, blocking, exit_on_fatal_error};
 
 /// How long a start waits for the other stores. One that is starting too accepts the connection, but does not respond.
 const ASK_TIMEOUT: Duration = Duration::from_millis(300);
 
-/// Starts a run of the store `id`, and quarantines its peers if it is behind. Call it before the store registers, which
+/// Starts a run of the store, and quarantines its peers if it is behind. Call it before the store registers, which
 /// replaces PD's record. `stores` is PD's list.
-pub async fn check(
-    id: StoreId,
-    store: &PreparedStore,
-    stores: &[Store],
-    disk: &Disk,
-    link: &dyn PdLink,
-    dialer: &Dialer,
-) -> anyhow::Result<Marks> {
-    let mut witnesses = Witnesses::new(link.cluster(), id, dialer.clone());
+pub async fn check(waiter: &Waiter<'_>, stores: &[Store], disk: &Disk) -> anyhow::Result<Marks> {
+    let Waiter { id, store, link, .. } = *waiter;
+    let mut witnesses = Witnesses::new(link.cluster(), id, waiter.security.dialer.clone());
+    let (mut ledger, fingerprint) = (disk.log_files.read_ledger()?, Fingerprint::of(&store.dir));
     let ledgers = match store.identity {
+        Some(_) if fingerprint.is_copy()? => waiter.ask_all(&ledger, &mut witnesses, stores).await?,
         Some(_) => witnesses.ask(stores, ASK_TIMEOUT).await,
         None => Vec::new(),
     };
     let now = link.timestamp(deadline()).await.context("get a timestamp")?;
-    let mut ledger = disk.log_files.read_ledger()?;
     if ledger.start_run(now.0, &witnesses.records(stores, &ledgers)) {
         // The original may only be restarting, and has the better data.
         let is_elsewhere = |other: &&Store| other.id == id.0 && has_address(other) && other.address != store.address;
@@ -56,7 +50,12 @@ pub async fn check(
     }
     ledgers.iter().for_each(|(other, theirs)| ledger.observe(*other, theirs));
     let log = disk.log_files.clone();
-    blocking(move || Ok(Marks::start(log, ledger)?)).await
+    let start = move || {
+        let marks = Marks::start(log, ledger)?;
+        fingerprint.renew();
+        Ok(marks)
+    };
+    blocking(start).await
 }
 
 /// Ends the process if a record appears that the store lacks. Its peers are running, so only a new start can quarantine them.

@@ -1,6 +1,7 @@
 //! The behaviour of each raw RPC in each API version.
 
 use super::*;
+use base::WallTime;
 use engine::Cf;
 
 /// Test data: keys with values, or range starts with ends.

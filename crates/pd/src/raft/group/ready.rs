@@ -222,6 +222,9 @@ impl Group {
 
     /// Converts a Raft message and appends it to `to`.
     fn send(&mut self, message: eraftpb::Message, to: &mut Vec<GroupMessage>) {
+        if self.is_below_vote_floor(&message) {
+            return;
+        }
         let (from, receiver) = (message.from, message.to);
         let is_snapshot = message.msg_type == MessageType::MsgSnapshot;
         let state = if is_snapshot {
