@@ -12,6 +12,7 @@ mod prewrite;
 mod resolve;
 mod rollback;
 mod shared;
+mod size;
 mod status;
 mod validate;
 
@@ -26,6 +27,8 @@ use bytes::Bytes;
 use engine::Cf;
 use engine::kv::{Modify, SnapshotRef};
 
+pub use self::size::Allowance;
+pub(crate) use self::size::too_large;
 use crate::SHORT_VALUE_MAX;
 use crate::command::{Command, Output, ResolveLock};
 use crate::concurrency::{ConcurrencyManager, Guard};
@@ -51,6 +54,7 @@ pub struct Input<'a> {
     pub checks_breaks: bool,
     /// For a one-step commit: its timestamp, at which reads of the snapshot are final.
     pub commit_ts: Option<Ts>,
+    pub allowance: &'a dyn Allowance,
     /// Counts what the action reads, even if it fails.
     pub stats: &'a Cell<ReadStats>,
 }
@@ -88,12 +92,12 @@ pub struct Outcome {
 
 /// Runs a command. If a pessimistic lock request fails with `Error::Locked`, the caller may wait for that lock.
 pub fn run(command: &Command, input: &Input) -> Result<Outcome> {
-    let mut action = Action::new(input);
+    let mut action = Action::new(command, input);
     let output = match action.run(command) {
         Err(error) if !action.writes_on_failure => return Err(error),
         output => output,
     };
-    action.write_shared_locks();
+    action.write_shared_locks()?;
     Ok(Outcome {
         changes: action.changes,
         memory: action.memory,
@@ -125,10 +129,11 @@ struct Action<'a> {
     next: Option<Command>,
     /// The changes are written although the command fails.
     writes_on_failure: bool,
+    size: size::Size,
 }
 
 impl<'a> Action<'a> {
-    fn new(input: &'a Input<'a>) -> Action<'a> {
+    fn new(command: &Command, input: &'a Input<'a>) -> Action<'a> {
         let reader = Reader {
             snapshot: &**input.snapshot,
             memory: input.memory,
@@ -148,6 +153,7 @@ impl<'a> Action<'a> {
             joined: Vec::new(),
             next: None,
             writes_on_failure: false,
+            size: size::Size::of(command, input.allowance.write_bytes_max()),
         }
     }
 

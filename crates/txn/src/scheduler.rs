@@ -207,8 +207,11 @@ pub struct Config {
     pub stripes: usize,
     /// The maximum number of commands in flight, not counting those that wait for a lock. Further commands are queued.
     pub commands_max: usize,
-    /// The maximum size of their keys and values. A larger command is still admitted, but runs alone.
+    /// The maximum of their memory. A larger command is still admitted, but runs alone. The stored locks and values that they
+    /// return may take half as much again, and one command at a time may exceed that.
     pub bytes_max: u64,
+    /// The size limit of one replicated write.
+    pub write_bytes_max: u64,
     /// The maximum number of commands that wait for admission. Further commands are rejected as busy.
     pub queue_max: usize,
     /// How long a command waits for admission, or retries while a lower layer is busy, before it is rejected as busy.
@@ -236,6 +239,7 @@ impl Default for Config {
             stripes: 64,
             commands_max: 8192,
             bytes_max: 128 << 20,
+            write_bytes_max: 8 << 20,
             queue_max: 16384,
             busy_wait: Duration::from_millis(500),
             lock_wait_max: Duration::from_secs(1),
@@ -320,7 +324,10 @@ impl Scheduler {
                 command,
                 deadline,
                 reply,
-            } => self.on_submit(now, Task::new(now, ctx, command, deadline, reply).into(), &mut fx),
+            } => {
+                let bytes = command.memory_bytes(self.config.write_bytes_max);
+                self.on_submit(now, Task::new(now, ctx, command, bytes, deadline, reply).into(), &mut fx);
+            }
             Event::Snapshot { task, result } => self.on_snapshot(now, task, result, &mut fx),
             Event::JobDone(job_result) => self.on_job_done(now, job_result, &mut fx),
             Event::Written { task, result, stages } => self.on_written(now, task, result, stages, &mut fx),

@@ -106,10 +106,17 @@ impl PairCollector {
     }
 
     pub fn add(&mut self, pair: KvPair) -> Result<()> {
-        self.quota.take(pair.key.len() + pair.value.len())?;
+        self.quota
+            .take(pair.key.len() + pair.value.len() + pair.error.as_deref().map_or(0, error_bytes))?;
         self.collected.pairs.push(pair);
         Ok(())
     }
+}
+
+/// A lock has its primary key, and may have thousands of secondaries.
+fn error_bytes(error: &KeyError) -> usize {
+    let secondaries = error.locked.as_ref().map_or(0, |lock| lock.secondaries.len());
+    size_of::<KeyError>() + prost::Message::encoded_len(error) + secondaries * size_of::<Bytes>()
 }
 
 impl ScanCollector {
@@ -163,10 +170,11 @@ impl ScanCollector {
 
     fn add_locked(&mut self, locked: Box<Locked>) -> Result<()> {
         let key = locked.key.user()?;
-        self.quota.take(key.len())?;
+        let error = key_error(TxnError::Locked(locked));
+        self.quota.take(key.len() + error_bytes(&error))?;
         self.pairs.push_pair(&KvPair {
             key,
-            error: Some(Box::new(key_error(TxnError::Locked(locked)))),
+            error: Some(Box::new(error)),
             ..KvPair::default()
         });
         self.rows += 1;

@@ -472,8 +472,7 @@ pub(super) fn collect_locks(
         if !is_selected(&locked) {
             continue;
         }
-        let secondaries: usize = locked.lock.secondaries.iter().map(Bytes::len).sum();
-        quota.take(locked.key.encoded().len() + locked.lock.primary.len() + secondaries)?;
+        quota.take(locked.key.encoded().len() + locked.lock.bytes())?;
         found.push(wire::lock_info(&locked)?);
     }
     Ok(found)

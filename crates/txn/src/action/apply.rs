@@ -97,7 +97,7 @@ impl Action<'_> {
         outputs.pop().expect("a group has a batch")
     }
 
-    fn load_group<'a>(&self, apply: &'a Apply) -> Result<Group<'a>> {
+    fn load_group<'a>(&mut self, apply: &'a Apply) -> Result<Group<'a>> {
         let mut group = Group {
             keys: BTreeMap::new(),
             endings: BTreeMap::new(),
@@ -110,7 +110,8 @@ impl Action<'_> {
         };
         for key in apply.keys() {
             if let Entry::Vacant(entry) = group.keys.entry(key) {
-                entry.insert(self.load_key(key, apply.first_commit_ts)?);
+                let state = entry.insert(self.load_key(key, apply.first_commit_ts)?);
+                self.keep(state.lock.as_ref().map_or(0, Lock::bytes))?;
             }
         }
         let mut candidates: BTreeMap<&Key, BTreeSet<Ts>> = BTreeMap::new();

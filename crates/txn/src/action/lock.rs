@@ -73,6 +73,7 @@ impl Action<'_> {
             Some((commit_ts, write)) if needs_value && exists => self.reader.value(key, commit_ts, write)?,
             _ => None,
         };
+        self.keep(value.as_ref().map_or(0, Bytes::len))?;
         Ok(LockResult {
             value,
             exists,
@@ -91,6 +92,7 @@ impl Action<'_> {
                 if !can_join {
                     return Err(Error::Locked(Box::new(locked)));
                 }
+                self.keep(locked.lock.bytes())?;
                 self.joined.push(locked);
                 Ok(None)
             }

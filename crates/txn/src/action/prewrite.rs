@@ -37,6 +37,9 @@ use crate::lock::{Lock, LockKind, Locked};
 use crate::mvcc::TxnCommitRecord;
 use crate::write::Write;
 
+/// A blocked prewrite reports locks until they have this size. Its client resolves them, and then meets the others.
+const REPORTED_LOCK_BYTES: usize = 1 << 20;
+
 /// What a prewrite does with a key that has passed its checks.
 enum Step {
     /// Nothing, because an earlier request whose response was lost wrote this lock.
@@ -185,21 +188,30 @@ fn check_held(prewrite: &Prewrite, mutation: &Mutation, lock: &Lock) -> Result<(
 impl Action<'_> {
     pub(super) fn prewrite(&mut self, prewrite: &Prewrite) -> Result<Output> {
         let mut plan = Plan::default();
-        let (mut locked, mut assertion) = (Vec::new(), None);
+        let (mut locked, mut locked_bytes, mut assertion) = (Vec::new(), 0, None);
         for mutation in &prewrite.mutations {
             // GC may have removed a newer record that conflicts with this prewrite.
             self.input.concurrency.check_safe_point(&mutation.key, prewrite.start_ts)?;
             match self.check_mutation(prewrite, mutation) {
-                Ok(Step::Done(lock)) => plan.done.push(lock),
+                Ok(Step::Done(lock)) => {
+                    self.keep(lock.bytes())?;
+                    plan.done.push(lock);
+                }
                 Ok(Step::Lock(held)) => plan.locks.push(Planned::new(prewrite, mutation, held)),
                 Ok(Step::Replace(flushed)) => {
+                    self.keep(flushed.bytes())?;
                     plan.replaced.push((&mutation.key, flushed.clone()));
                     plan.locks.push(Planned::new(prewrite, mutation, Some(flushed)));
                 }
                 Ok(Step::Nothing) => {}
                 Err(failed @ Error::AssertionFailed { .. }) => drop(assertion.get_or_insert(failed)),
                 Err(error) => match self.check_already_committed(prewrite, mutation, error) {
-                    Err(Error::Locked(lock)) => locked.push(*lock),
+                    Err(Error::Locked(_)) if locked_bytes >= REPORTED_LOCK_BYTES => break,
+                    Err(Error::Locked(met)) => {
+                        locked_bytes += met.lock.bytes();
+                        self.keep(met.lock.bytes())?;
+                        locked.push(*met);
+                    }
                     Err(error) => return Err(self.roll_back_on_failure(prewrite, mutation, error)),
                     committed => return committed,
                 },
@@ -516,7 +528,11 @@ impl Action<'_> {
         }
         for Planned { mutation, mut lock, .. } in plan.locks {
             lock.short_value = self.write_value(mutation, lock.start_ts);
+            if lock.use_async_commit && mutation.key.is_of(&prewrite.primary) {
+                lock.secondaries = prewrite.secondaries.clone().unwrap_or_default();
+            }
             self.put_lock(&mutation.key, lock);
+            self.check_size()?;
         }
         Ok(result)
     }
@@ -563,12 +579,9 @@ impl Action<'_> {
             self.guard = None;
             return None;
         }
-        for Planned { mutation, lock, .. } in &mut plan.locks {
+        for Planned { lock, .. } in &mut plan.locks {
             lock.min_commit_ts = commit_ts;
             lock.use_async_commit = async_commit;
-            if async_commit && mutation.key.is_of(&prewrite.primary) {
-                lock.secondaries = prewrite.secondaries.clone().unwrap_or_default();
-            }
         }
         Some(commit_ts)
     }

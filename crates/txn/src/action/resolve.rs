@@ -12,7 +12,7 @@ use super::rollback::Protect;
 use crate::command::{Command, Output, ResolveLock};
 use crate::error::Result;
 use crate::key::Key;
-use crate::lock::{Lock, Locked};
+use crate::lock::Lock;
 use crate::mvcc::Locks;
 
 /// The maximum number of locks that one step processes.
@@ -20,6 +20,9 @@ const BATCH: usize = 256;
 
 /// The maximum number of locks that one step examines.
 const SCANNED_MAX: usize = 4096;
+
+/// The key and the `start_ts` of a lock.
+type Found = (Key, Ts);
 
 impl Action<'_> {
     pub(super) fn pessimistic_rollback(
@@ -42,7 +45,7 @@ impl Action<'_> {
         }
         let is_selected = |lock: &Lock| lock.is_pessimistic() && lock.start_ts == start_ts && lock.for_update_ts <= for_update_ts;
         let (found, scan) = self.scan_locks(scan, is_selected)?;
-        let keys: Vec<Key> = found.into_iter().map(|locked| locked.key).collect();
+        let keys: Vec<Key> = found.into_iter().map(|(key, _)| key).collect();
         if !keys.is_empty() || scan.is_some() {
             self.next = Some(next(keys, scan));
         }
@@ -68,8 +71,7 @@ impl Action<'_> {
             self.next = scan.map(|from| next(Vec::new(), Some(from.clone())));
             return Ok(Output::Done);
         }
-        let (locks, scan) = self.scan_locks(scan, |lock| commit_ts(lock.start_ts).is_some())?;
-        let found: Vec<(Key, Ts)> = locks.into_iter().map(|locked| (locked.key, locked.lock.start_ts)).collect();
+        let (found, scan) = self.scan_locks(scan, |lock| commit_ts(lock.start_ts).is_some())?;
         if !found.is_empty() || scan.is_some() {
             self.next = Some(next(found, scan));
         }
@@ -101,7 +103,7 @@ impl Action<'_> {
     }
 
     /// Returns a batch of the locks that match `is_selected`, and where to continue if the scan has not ended.
-    fn scan_locks(&self, from: Option<&Bytes>, is_selected: impl Fn(&Lock) -> bool) -> Result<(Vec<Locked>, Option<Bytes>)> {
+    fn scan_locks(&self, from: Option<&Bytes>, is_selected: impl Fn(&Lock) -> bool) -> Result<(Vec<Found>, Option<Bytes>)> {
         let from = from.cloned().unwrap_or_default();
         let mut locks = Locks::open(self.reader.snapshot, self.input.memory, &from, b"")?;
         let mut found = Vec::new();
@@ -111,7 +113,7 @@ impl Action<'_> {
                 return Ok((found, Some(locked.key.encoded().clone())));
             }
             if is_selected(&locked.lock) {
-                found.push(locked);
+                found.push((locked.key, locked.lock.start_ts));
             }
         }
         Ok((found, None))

@@ -47,9 +47,13 @@ impl Action<'_> {
     /// Returns the transaction's own lock on `key`, or else the lock of the other holders. Call it before changing the key's
     /// lock.
     pub(super) fn lock_for(&mut self, key: &Key, start_ts: Ts) -> Result<Option<Lock>> {
+        self.check_size()?;
         if !self.shared.contains_key(key) {
             match self.reader.lock(key)? {
-                Some(lock) if lock.is_shared => self.shared.entry(key.clone()).or_default().locks = lock.into_holders(),
+                Some(lock) if lock.is_shared => {
+                    self.keep(lock.bytes())?;
+                    self.shared.entry(key.clone()).or_default().locks = lock.into_holders();
+                }
                 exclusive => return Ok(exclusive),
             }
         }
@@ -58,7 +62,7 @@ impl Action<'_> {
         Ok(own.cloned().or_else(|| Lock::of_holders(locks.clone())))
     }
 
-    pub(super) fn write_shared_locks(&mut self) {
+    pub(super) fn write_shared_locks(&mut self) -> Result<()> {
         let changed = std::mem::take(&mut self.shared)
             .into_iter()
             .filter(|(_, holders)| holders.is_changed);
@@ -69,6 +73,8 @@ impl Action<'_> {
                     Some(value) => Modify::Put { cf, key, value },
                     None => Modify::Delete { cf, key },
                 });
+            self.check_size()?;
         }
+        Ok(())
     }
 }

@@ -132,6 +132,7 @@ impl Action<'_> {
         for key in keys {
             match self.own_lock(key, start_ts)? {
                 Some(lock) if !lock.is_pessimistic() => {
+                    self.keep(lock.bytes())?;
                     let key = key.clone();
                     locks.push(Locked::new(key, lock));
                     continue;

@@ -162,6 +162,18 @@ struct Store {
     stats: std::cell::Cell<mvcc::ReadStats>,
 }
 
+struct Unlimited;
+
+impl super::Allowance for Unlimited {
+    fn write_bytes_max(&self) -> u64 {
+        1 << 40
+    }
+
+    fn grow_to(&self, _: u64) -> bool {
+        true
+    }
+}
+
 impl Store {
     fn new() -> Store {
         Store {
@@ -207,6 +219,7 @@ impl Store {
                     memory: &self.memory,
                     in_memory_pessimistic: self.in_memory_pessimistic,
                     is_known_optimistic: false,
+                    allowance: &Unlimited,
                     stats: &self.stats,
                 },
             )?;

@@ -7,11 +7,13 @@
 //! that releases quota lowers `used` and then reads `queued`. So at least one of them admits the command.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::SeqCst};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::SeqCst};
 
 use base::priority::{PerPriority, Priority, Shares};
 use parking_lot::Mutex;
 
+use super::stripe::Shared;
 use super::{Config, TaskId};
 use crate::metrics;
 
@@ -49,10 +51,57 @@ pub struct Admission {
     queue_max: usize,
     /// The number and size of the admitted commands.
     used: AtomicU64,
+    /// A running command has grown beyond the budget.
+    is_overdrawn: AtomicBool,
+    #[cfg(test)]
+    peak_bytes: AtomicU64,
     /// The length of the queue, which is read without its lock.
     queued: AtomicUsize,
     /// Locked after a stripe.
     queue: Mutex<Queue>,
+}
+
+/// Memory that a running command has taken in addition to its admission, until this is dropped.
+///
+/// A command cannot wait for memory while it holds some. So new commands leave it half a budget, and beyond that one command at a
+/// time may continue. The others drop what they have, and try again.
+pub struct Growth {
+    shared: Arc<Shared>,
+    bytes: u64,
+    is_overdraft: bool,
+}
+
+impl Growth {
+    pub(super) fn new(shared: Arc<Shared>) -> Growth {
+        Growth {
+            shared,
+            bytes: 0,
+            is_overdraft: false,
+        }
+    }
+
+    /// Returns false if the command must stop.
+    pub fn grow_to(&mut self, bytes: u64) -> bool {
+        let (admission, added) = (&self.shared.admission, bytes.saturating_sub(self.bytes));
+        let used_bytes = (admission.used.fetch_add(added, SeqCst) + added) % (1 << COMMANDS_SHIFT);
+        self.bytes += added;
+        admission.note_peak();
+        if used_bytes > admission.bytes_max + admission.bytes_max / 2 && !self.is_overdraft {
+            self.is_overdraft = !admission.is_overdrawn.swap(true, SeqCst);
+            return self.is_overdraft;
+        }
+        true
+    }
+}
+
+/// Its command is still admitted, and its end starts the queued ones.
+impl Drop for Growth {
+    fn drop(&mut self) {
+        self.shared.admission.used.fetch_sub(self.bytes, SeqCst);
+        if self.is_overdraft {
+            self.shared.admission.is_overdrawn.store(false, SeqCst);
+        }
+    }
 }
 
 impl Admission {
@@ -62,6 +111,9 @@ impl Admission {
             bytes_max: config.bytes_max,
             queue_max: config.queue_max,
             used: AtomicU64::new(0),
+            is_overdrawn: AtomicBool::new(false),
+            #[cfg(test)]
+            peak_bytes: AtomicU64::new(0),
             queued: AtomicUsize::new(0),
             queue: Mutex::default(),
         }
@@ -131,6 +183,18 @@ impl Admission {
         self.used.load(SeqCst) == 0 && self.queued.load(SeqCst) == 0
     }
 
+    /// Returns the most memory that was admitted since the last call.
+    #[cfg(test)]
+    pub fn take_peak_bytes(&self) -> u64 {
+        self.peak_bytes.swap(0, SeqCst)
+    }
+
+    fn note_peak(&self) {
+        #[cfg(test)]
+        self.peak_bytes
+            .fetch_max(self.used.load(SeqCst) % (1 << COMMANDS_SHIFT), SeqCst);
+    }
+
     fn try_acquire(&self, bytes: u64) -> bool {
         let add = |used: u64| {
             let (commands, used_bytes) = (used >> COMMANDS_SHIFT, used % (1 << COMMANDS_SHIFT));
@@ -140,6 +204,7 @@ impl Admission {
         let is_admitted = self.used.fetch_update(SeqCst, SeqCst, add).is_ok();
         if is_admitted {
             metrics::IN_FLIGHT.inc();
+            self.note_peak();
         }
         is_admitted
     }

@@ -25,7 +25,11 @@ impl Scheduler {
         self.next_task += 1;
         self.shared.rollbacks.record(&task.command);
         let (bytes, priority) = (task.bytes, task.ctx.priority);
+        let (least, limit, region) = (task.command.least_write_bytes(), self.config.write_bytes_max, task.ctx.region);
         self.tasks.insert(id, task);
+        if least > limit {
+            return self.fail(now, id, crate::action::too_large(region, least, limit), fx);
+        }
         if self.shared.admission.try_admit(bytes) {
             self.hold_quota(id);
             return self.start(now, id, false, fx);
@@ -207,14 +211,23 @@ impl Scheduler {
             command: task.command.clone(),
             snapshot,
             concurrency: self.concurrency.clone(),
+            shared: self.shared.clone(),
+            write_bytes_max: self.config.write_bytes_max,
             memory,
             in_memory_pessimistic: self.config.in_memory_pessimistic && self.memory.has_capacity(now, task.term_epoch),
         });
     }
 
     pub(super) fn on_job_done(&mut self, now: MonoTime, job_result: JobResult, fx: &mut Effects) {
-        let JobResult { task: id, result, read } = job_result;
-        self.task(id).details.read += read;
+        let JobResult {
+            task: id,
+            result,
+            read,
+            growth,
+        } = job_result;
+        let task = self.task(id);
+        task.details.read += read;
+        task.growth = growth.filter(|_| result.is_ok());
         // The command has timed out, and has written nothing yet.
         if self.has_responded(id) {
             drop(result);
@@ -469,6 +482,7 @@ impl Scheduler {
         assert!(task.reply.is_none(), "{id:?} ends without a response");
         assert!(!task.lock_wait.is_some_and(|wait| wait.is_queued()), "{id:?} ends in a queue");
         assert!(task.timer.is_none(), "{id:?} ends with a timer set");
+        task.growth = None;
         self.release_resources(now, id, task.admitted.then_some(task.bytes), fx);
         self.resume(now, followers, fx);
     }

@@ -1,6 +1,6 @@
 //! [`Job`]: the part of a command that reads the snapshot and computes the changes. It runs outside of the scheduler.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -8,7 +8,9 @@ use base::Ts;
 use engine::kv::{SnapshotRef, view};
 
 use super::TaskId;
-use crate::action::{self, Input, Outcome};
+use super::admission::Growth;
+use super::stripe::Shared;
+use crate::action::{self, Allowance, Input, Outcome};
 use crate::command::Command;
 use crate::concurrency::ConcurrencyManager;
 use crate::error::{Error, Result};
@@ -22,6 +24,8 @@ pub struct Job {
     pub(super) command: Arc<Command>,
     pub(super) snapshot: SnapshotRef,
     pub(super) concurrency: Arc<ConcurrencyManager>,
+    pub(super) shared: Arc<Shared>,
+    pub(super) write_bytes_max: u64,
     pub(super) memory: BTreeMap<Key, Lock>,
     pub(super) in_memory_pessimistic: bool,
     pub(super) is_known_optimistic: bool,
@@ -64,11 +68,19 @@ impl Job {
     /// Runs the action. The only side effect is that an async commit or 1PC adds in-memory locks. Dropping the result removes
     /// them, and the job can then run again.
     pub fn run(&self) -> JobResult {
-        let stats = Cell::default();
+        let (stats, growth) = (Cell::default(), RefCell::default());
+        let result = Box::new(self.run_action(
+            &stats,
+            &Growing {
+                job: self,
+                growth: &growth,
+            },
+        ));
         JobResult {
             task: self.task,
-            result: Box::new(self.run_action(&stats)),
+            result,
             read: stats.get(),
+            growth: growth.take(),
         }
     }
 
@@ -97,7 +109,7 @@ impl Job {
         }
     }
 
-    fn run_action(&self, stats: &Cell<ReadStats>) -> Result<Outcome> {
+    fn run_action(&self, stats: &Cell<ReadStats>, allowance: &dyn Allowance) -> Result<Outcome> {
         let region = self.snapshot.region();
         crate::flashback::check_command(region, &self.command)?;
         // A key that the snapshot does not cover would read as absent.
@@ -112,9 +124,28 @@ impl Job {
             memory: &self.memory,
             in_memory_pessimistic: self.in_memory_pessimistic,
             is_known_optimistic: self.is_known_optimistic,
+            allowance,
             stats,
         };
         action::run(&self.command, &input)
+    }
+}
+
+struct Growing<'a> {
+    job: &'a Job,
+    growth: &'a RefCell<Option<Box<Growth>>>,
+}
+
+impl Allowance for Growing<'_> {
+    fn write_bytes_max(&self) -> u64 {
+        self.job.write_bytes_max
+    }
+
+    fn grow_to(&self, bytes: u64) -> bool {
+        let mut growth = self.growth.borrow_mut();
+        growth
+            .get_or_insert_with(|| Growth::new(self.job.shared.clone()).into())
+            .grow_to(bytes)
     }
 }
 
@@ -124,4 +155,5 @@ pub struct JobResult {
     /// Boxed to keep events small, because they are moved more often than this field is read.
     pub(super) result: Box<Result<Outcome>>,
     pub(super) read: ReadStats,
+    pub(super) growth: Option<Box<Growth>>,
 }

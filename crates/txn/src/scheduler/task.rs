@@ -8,7 +8,7 @@ use base::stage::Stage;
 use base::{MonoTime, Ts};
 use engine::kv::{self, SnapshotRef};
 
-use super::admission::Ticket;
+use super::admission::{Growth, Ticket};
 use super::group::Group;
 use super::lock_wait::LockWait;
 use super::one_step::OneStep;
@@ -77,8 +77,10 @@ pub struct Task {
     pub deadline: MonoTime,
     /// `None` after the response. The task can remain until its outstanding request completes.
     pub reply: Option<Reply>,
-    /// The size of the command as submitted.
+    /// The memory with which the command is admitted.
     pub bytes: u64,
+    /// What its last job has needed in addition, until its write has ended.
+    pub growth: Option<Box<Growth>>,
     /// Whether the task counts against the admission quota.
     pub admitted: bool,
     pub state: State,
@@ -105,10 +107,11 @@ pub struct Task {
 }
 
 impl Task {
-    pub fn new(now: MonoTime, ctx: kv::Context, command: Arc<Command>, deadline: MonoTime, reply: Reply) -> Task {
+    pub fn new(now: MonoTime, ctx: kv::Context, command: Arc<Command>, bytes: u64, deadline: MonoTime, reply: Reply) -> Task {
         Task {
             ctx,
-            bytes: command.bytes(),
+            bytes,
+            growth: None,
             command,
             deadline,
             reply: Some(reply),
@@ -145,6 +148,7 @@ impl Task {
             State::Writing(_) | State::Following => Some(Stage::Replicate),
             State::Waiting => Some(Stage::LockWait),
         };
+        self.growth.take_if(|_| !matches!(state, State::Writing(_)));
         (self.state, self.since) = (state, now);
     }
 

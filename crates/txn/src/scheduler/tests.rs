@@ -6,6 +6,7 @@ mod groups;
 mod late;
 mod one_step;
 mod shared;
+mod sizes;
 mod stripes;
 mod waiting;
 

@@ -175,12 +175,12 @@ fn commands_over_the_quota_are_queued_and_then_rejected() {
 #[test]
 fn a_command_over_the_byte_limit_runs_alone() {
     let mut driver = Driver::new(Config {
-        bytes_max: 100,
+        bytes_max: 10_000,
         ..Config::default()
     });
     driver.hold_writes = true;
     let mut large = prewrite(10, &["large"]);
-    large.mutations[0].op = Op::Put(vec![1; 1000].into());
+    large.mutations[0].op = Op::Put(vec![1; 100_000].into());
     driver.submit(Command::Prewrite(prewrite(10, &["a"])));
     driver.submit(Command::Prewrite(prewrite(10, &["b"])));
     driver.submit(Command::Prewrite(large));
