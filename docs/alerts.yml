@@ -219,6 +219,13 @@ groups:
           severity: warning
         annotations:
           summary: "Regions are under-replicated: see `ferrite ctl placement rule check`"
+      - alert: FerriteLagGrowing
+        expr: avg by (job) (ferrite_health_condition{code="lag_growing", severity="warning"}) >= 0.5
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "A store falls further behind its leaders: check its disk and its network, or reduce the writes"
       - alert: FerriteSingleReplica
         expr: avg by (job) (ferrite_health_condition{code="single_replica", severity="warning"}) >= 0.5
         for: 10m

@@ -98,7 +98,8 @@ crash() {
   for host; do ssh "$host" systemctl stop ferrite; done
 }
 
-# snapshot_disk HOST DIR: copies the data of a running node, as of one moment.
+# snapshot_disk HOST DIR: copies the data of a running node, as of one moment. Like a snapshot of its volume, the copy does not show
+# that it is one.
 snapshot_disk() {
   local pid
   pid=$(<"$machines/$1/pid")
@@ -106,6 +107,7 @@ snapshot_disk() {
   while grep --quiet --no-messages '^State:.[RSD]' "/proc/$pid"/task/*/status; do sleep 0.01; done
   cp -a "$machines/$1/data" "$2"
   kill -CONT "$pid"
+  rm -f "$2"/*/FINGERPRINT
 }
 
 # lose_disk HOST...

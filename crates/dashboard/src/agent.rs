@@ -279,6 +279,7 @@ impl Agent {
         let crashes_ms = self.crashes_ms.lock().clone();
         let process = self.report.lock().process;
         let writes = self.write_states();
+        let lags = crate::Lag::by_store(self.stores().iter().flat_map(|store| store.raft.lags()));
         let requests = self.requests.lock();
         NodeState {
             process,
@@ -286,6 +287,7 @@ impl Agent {
             has_crashed: !crashes_ms.is_empty(),
             is_crash_looping: is_crash_loop(&crashes_ms, WallTime::now().0),
             queued_regions: gauges.queued_regions,
+            lags,
             writes,
             are_requests_failing: requests.are_failing(),
             are_requests_slow: requests.are_slow(),

@@ -96,10 +96,11 @@ async fn summary(State(collector): Shared) -> Result<Json<Summary>, Error> {
 async fn overview(State(collector): Shared) -> Result<Json<Value>, Error> {
     let cluster = collector.cluster_with_current_jobs().await?;
     let topology = &cluster.topology;
-    let stores = topology
-        .stores
-        .iter()
-        .map(|store| node(&cluster, store, &store.address, cluster.is_up(store)));
+    let stores = topology.stores.iter().map(|store| {
+        let mut node = node(&cluster, store, &store.address, cluster.is_up(store));
+        node["lag"] = json!(cluster.lag(store.id));
+        node
+    });
     let members = cluster
         .members
         .iter()

@@ -16,6 +16,7 @@
 
 mod checks;
 mod condition;
+pub(crate) mod lag;
 pub(crate) mod links;
 pub(crate) mod metrics;
 pub(crate) mod readiness;

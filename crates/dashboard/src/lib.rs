@@ -43,6 +43,7 @@ pub use agent::{Agent, ENCRYPTION_PATH, LocalStore};
 pub use client::{Client, Error};
 pub use collector::{Collector, Summary};
 pub use gateway::{Audience, Gateway};
+pub use health::lag::Lag;
 pub use health::links::BrokenLink;
 pub use health::readiness::{CRASH_LOOP_CRASHES, NodeState, Obstacle, Readiness};
 pub use health::writes::WriteState;

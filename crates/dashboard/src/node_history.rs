@@ -9,10 +9,13 @@ use crate::collector::Cluster;
 use crate::history::{RETENTION_MS, Timeline};
 use crate::topology::Store;
 
-type Field = (&'static str, fn(&Report, Option<&Store>) -> Option<f64>);
+type Field = (&'static str, fn(&Report, Option<&StoreState>) -> Option<f64>);
+
+/// A store, and its lag in bytes.
+type StoreState<'a> = (&'a Store, u64);
 
 /// A name that ends in `p99` shows the maximum of a time slot, and the others its mean.
-const FIELDS: [Field; 14] = [
+const FIELDS: [Field; 19] = [
     ("reads", |report, store| store.map(|_| report.rates.reads.count())),
     ("writes", |report, store| store.map(|_| report.rates.writes.count())),
     ("read_p99", |report, _| report.rates.reads.quantile(0.99)),
@@ -22,9 +25,14 @@ const FIELDS: [Field; 14] = [
     ("cpu", |report, _| Some(report.rates.cpu_seconds)),
     ("memory", |report, _| report.gauges.memory_bytes.map(|bytes| bytes as f64)),
     ("open_files", |report, _| report.gauges.open_files.map(|files| files as f64)),
-    ("regions", |_, store| Some(store?.regions as f64)),
-    ("leaders", |_, store| Some(store?.leaders as f64)),
-    ("disk_used", |_, store| Some(store?.disk_used as f64)),
+    ("regions", |_, store| Some(store?.0.regions as f64)),
+    ("leaders", |_, store| Some(store?.0.leaders as f64)),
+    ("disk_used", |_, store| Some(store?.0.disk_used as f64)),
+    ("lag", |_, store| Some(store?.1 as f64)),
+    ("block_cache", |report, _| Some(report.gauges.block_cache_bytes? as f64)),
+    ("row_cache", |report, _| Some(report.gauges.row_cache_bytes? as f64)),
+    ("memtables", |report, _| Some(report.gauges.memtable_bytes? as f64)),
+    ("entry_cache", |report, _| Some(report.gauges.entry_cache_bytes? as f64)),
     ("cache_hit_share", |report, _| {
         let lookups = report.rates.cache_hits + report.rates.cache_misses;
         (lookups > 0.0).then(|| report.rates.cache_hits / lookups)
@@ -34,7 +42,7 @@ const FIELDS: [Field; 14] = [
     }),
 ];
 
-/// It takes 64 bytes, so a process's history takes less than 300 KiB.
+/// It takes 88 bytes, so a process's history takes less than 400 KiB.
 struct Point {
     time_ms: u64,
     /// NaN stands for a missing value.
@@ -55,7 +63,8 @@ impl NodeHistory {
         });
         for (address, _, report) in cluster.processes() {
             let store = cluster.topology.stores.iter().find(|store| store.address == *address);
-            let values = FIELDS.map(|(_, read)| read(report, store).map_or(f32::NAN, |value| value as f32));
+            let store = store.map(|store| (store, cluster.lag(store.id).map_or(0, |lag| lag.bytes)));
+            let values = FIELDS.map(|(_, read)| read(report, store.as_ref()).map_or(f32::NAN, |value| value as f32));
             self.0
                 .entry(address.clone())
                 .or_default()

@@ -138,6 +138,10 @@ pub struct Gauges {
     pub memory_bytes: Option<u64>,
     pub open_files: Option<u64>,
     pub compaction_backlog_bytes: Option<u64>,
+    pub block_cache_bytes: Option<u64>,
+    pub row_cache_bytes: Option<u64>,
+    pub memtable_bytes: Option<u64>,
+    pub entry_cache_bytes: Option<u64>,
 }
 
 /// Returns the totals since the process started, and the current gauges.
@@ -187,6 +191,10 @@ pub fn read(families: &[MetricFamily]) -> (Counters, Gauges) {
                     }
                 }
                 "ferrite_engine_compaction_backlog_bytes" => *gauges.compaction_backlog_bytes.get_or_insert(0) += level as u64,
+                "ferrite_engine_cache_bytes" if label == "block" => gauges.block_cache_bytes = Some(level as u64),
+                "ferrite_engine_cache_bytes" => gauges.row_cache_bytes = Some(level as u64),
+                "ferrite_engine_memtable_bytes" => gauges.memtable_bytes = Some(level as u64),
+                "ferrite_raftstore_entry_cache_bytes" => gauges.entry_cache_bytes = Some(level as u64),
                 "process_cpu_seconds_total" => counters.cpu_seconds = count,
                 "process_resident_memory_bytes" => gauges.memory_bytes = Some(level as u64),
                 "process_open_fds" => gauges.open_files = Some(level as u64),

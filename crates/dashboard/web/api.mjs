@@ -15,8 +15,9 @@
  * @typedef {{address: string, is_up: boolean, down_since_ms?: number | null, version?: string | null,
  *   process_addresses?: string[], process?: Process, encryption?: Encryption | null, writes?: WriteState}} ClusterNode
  * @typedef {ClusterNode & {name: string, is_leader: boolean}} Member
+ * @typedef {{replicas: number, bytes: number, seconds_left: number | null, write_limit: number}} Lag
  * @typedef {ClusterNode & {id: number, labels: Record<string, string>, is_being_removed: boolean, regions: number,
- *   leaders: number, disk_used: number, disk_free: number}} Store
+ *   leaders: number, disk_used: number, disk_free: number, lag?: Lag | null}} Store
  * @typedef {{region: number, step: string, store: number | null, reason: string, age_seconds: number}} Operator
  * @typedef {{region: number, message: string, start_key: string | null}} Fault
  * @typedef {{from: string, from_address: string, to: string, to_address: string}} BrokenLink

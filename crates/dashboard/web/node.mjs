@@ -24,6 +24,16 @@ const storeCharts = history => [
   chart(history, 'Raft log write and sync', format.latency, ['log_p99', 'p99', 'purple']),
   chart(history, 'Regions', format.count, ['regions', 'replicas', 'blue'], ['leaders', 'leaders', 'orange']),
   chart(history, 'Disk', format.bytes, ['disk_used', 'used', 'blue'], ['compaction_backlog', 'compaction backlog', 'orange']),
+  chart(history, 'Lag behind the leaders', format.bytes, ['lag', 'entries and snapshots', 'orange']),
+  chart(
+    history,
+    'Caches',
+    format.bytes,
+    ['block_cache', 'blocks', 'blue'],
+    ['row_cache', 'rows', 'teal'],
+    ['memtables', 'memtables', 'orange'],
+    ['entry_cache', 'Raft entries', 'purple'],
+  ),
   chart(history, 'Block cache', format.percent, ['cache_hit_share', 'hits', 'teal']),
 ];
 

@@ -40,6 +40,13 @@ const disk = ({ disk_used, disk_free, process }) => {
   return row(meter([share > 0.8 ? 'bad' : 'blue', share]), format.bytes(disk_used), muted(`${format.bytes(disk_free)} free`));
 };
 
+/** @type {(store: Store) => Node} */
+const lag = ({ lag }) => {
+  if (!lag) return muted('–');
+  const left = lag.seconds_left === null ? [] : [muted(`${format.age(lag.seconds_left)} left`)];
+  return el('span', 'row wrap', format.bytes(lag.bytes), ...left, ...(lag.write_limit ? [badge('warn', 'slows writes')] : []));
+};
+
 /** @type {[string, (node: ClusterNode) => Node | string, 'number'?][]} */
 const PROCESS_COLUMNS = [
   ['Uptime', node => format.age(node.process?.uptime_seconds), 'number'],
@@ -125,6 +132,7 @@ export const nodesPage = (params, closed) => {
         ['State', store => withDownSince(store, badge(...state(store)), time_ms)],
         ['Labels', store => el('span', 'row wrap', ...labels(store).map(label => badge('plain', label)))],
         ['Disk', disk],
+        ['Lag', lag],
         ['Regions', store => format.integer(store.regions), 'number'],
         ['Leaders', store => format.integer(store.leaders), 'number'],
         ['Requests/s', store => format.count(store.process?.requests), 'number'],

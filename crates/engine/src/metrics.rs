@@ -4,8 +4,8 @@ use std::sync::LazyLock;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 
-use base::metrics::{counter, counters, gauge, latency, on_gather};
-use prometheus::{Histogram, IntCounter, IntCounterVec, IntGauge};
+use base::metrics::{counter, counters, gauge, gauges, latency, on_gather};
+use prometheus::{Histogram, IntCounter, IntCounterVec, IntGauge, IntGaugeVec};
 
 pub static SYNC_SECONDS: LazyLock<Histogram> = LazyLock::new(|| {
     latency(
@@ -142,6 +142,14 @@ pub static POISONED: LazyLock<IntGauge> = LazyLock::new(|| {
 
 pub static MEMTABLE_BYTES: LazyLock<IntGauge> =
     LazyLock::new(|| gauge("ferrite_engine_memtable_bytes", "Bytes of writes buffered in memtables"));
+
+pub static CACHE_BYTES: LazyLock<IntGaugeVec> = LazyLock::new(|| {
+    gauges(
+        "ferrite_engine_cache_bytes",
+        "Size of the block cache and the row cache",
+        &["cache"],
+    )
+});
 
 /// The outcome of a cache lookup.
 #[derive(Clone, Copy)]

@@ -28,7 +28,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use base::{ByteSize, ClusterId, PeerId, StoreId};
+use base::{ByteSize, ClusterId, StoreId};
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use proto::ferrite_raft::RaftMessage;
@@ -43,6 +43,7 @@ use txn::gc::SafePoint;
 pub use self::config::TransportConfig;
 pub use self::old_stores::OldStores;
 use link::{Link, Pushed};
+use slots::Priority;
 
 /// The maximum message size. It fits the largest Raft entry with its envelope, and a snapshot chunk with one large pair.
 const MESSAGE_MAX: usize = 96 << 20;
@@ -101,15 +102,10 @@ impl Network {
         }))
     }
 
-    /// Changes the concurrency and the rates of outgoing Raft snapshots. `store_limit` is the highest of any store, or zero if it is
-    /// unknown.
-    pub fn set_snapshot_limits(&self, config: &TransportConfig, store_limit: usize) {
-        self.0.outgoing.pacing.set_limits(config, store_limit);
-    }
-
-    /// Notes that PD adds `learner` only to balance the stores. All other Raft snapshots count as repairs.
-    pub fn on_balancing(&self, learner: PeerId) {
-        self.0.outgoing.on_balancing(learner);
+    /// Changes the rates of outgoing Raft snapshots, and returns how many may be sent at once. `store_limit` is the highest of any
+    /// store, or zero if it is unknown.
+    pub fn set_snapshot_limits(&self, config: &TransportConfig, store_limit: usize) -> usize {
+        self.0.outgoing.pacing.set_limits(config, store_limit)
     }
 
     /// Closes all connections. Later messages are dropped.
@@ -205,8 +201,13 @@ impl raftstore::Transport for Network {
         links.iter().for_each(|(_, link, pushed)| link.send(pushed));
     }
 
-    fn send_snapshot(&self, message: RaftMessage, key: Key, done: Box<dyn FnOnce(bool) + Send>) {
-        self.0.outgoing.send(self.clone(), message, key, done);
+    fn send_snapshot(&self, message: RaftMessage, key: Key, is_balancing: bool, done: Box<dyn FnOnce(bool) + Send>) {
+        let priority = if is_balancing { Priority::Balancing } else { Priority::Repair };
+        self.0.outgoing.send(self.clone(), message, key, priority, done);
+    }
+
+    fn cancel_snapshots(&self, store: StoreId) {
+        self.0.outgoing.cancel(store);
     }
 }
 

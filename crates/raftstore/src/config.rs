@@ -31,8 +31,8 @@ section! { "raft",
         pub entry_cache: ByteSize = ByteSize::mib(4),
         /// Number of applied entries after which a region's log is compacted. Fixed at start.
         pub log_entries_max: u64 = 10_000,
-        /// Size of applied entries after which a region's log is compacted even if a follower then needs a snapshot. The limit is
-        /// four times as high while a follower catches up after a snapshot. Fixed at start.
+        /// Size of applied entries after which a region's log is compacted, even if an absent follower then needs a snapshot. Fixed
+        /// at start.
         pub log_bytes_max: ByteSize = ByteSize::mib(64),
         /// How often the storage engine is synced so that the Raft log can be compacted. Fixed at start.
         pub flush_interval: TimeSpan = TimeSpan::secs(10),
@@ -51,9 +51,9 @@ section! { "raft",
         pub region_split_keys: u64 = 960_000,
         /// Number of keys above which a region is split. At least `region-split-keys`. Fixed at start.
         pub region_max_keys: u64 = 1_440_000,
-        /// Slow writes down to the rate that a follower's compactions sustain. If false, such a follower falls behind and may
-        /// need a snapshot, as one with a slow or hung disk does in any case. A leader's own store always limits its writes.
-        /// Fixed at start.
+        /// Slow writes down to the rate that a follower's compactions sustain, and for a limited time so that a lagging store
+        /// catches up. If false, such a follower falls behind and may need a snapshot, as one with a slow or hung disk does in any
+        /// case. A leader's own store always limits its writes. Fixed at start.
         pub wait_for_slow_followers: bool = true,
         /// The most threads that run Raft at once, up to 64. Only as many run as the load needs. 0 means three per 4 cores, and at
         /// least one. Fixed at start.

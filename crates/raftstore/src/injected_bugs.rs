@@ -47,5 +47,9 @@ base::injected_bugs! {
         ElectionIgnoresSyncTime = "election-ignores-sync-time",
         /// The new regions of a split forget that their parent is closed for a flashback.
         SplitReopensRegion = "split-reopens-region",
+        /// A leader compacts the entries that a follower needs in its turn, such as those after its snapshot.
+        LogAfterSnapshotNotKept = "log-after-snapshot-not-kept",
+        /// The snapshots to a dead or hung store keep their slots.
+        StalledReceiverHoldsSlots = "stalled-receiver-holds-slots",
     }
 }

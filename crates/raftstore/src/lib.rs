@@ -23,7 +23,7 @@
 //! | [`snapshot`] | Raft snapshots and their files |
 //! | [`apply`], [`message`] | Committed entries become engine writes; the wire form of Raft messages |
 //! | [`peer`], [`offline`] | One replica as a state machine, with its lease; the state of replicas as read from disk |
-//! | [`store`] | Decisions about many peers: creation, destruction, liveness, pacing and repair |
+//! | [`store`] | Decisions about many peers: creation, destruction, liveness, pacing, catching up and repair |
 //! | [`shell`], [`unsafe_recovery`] | Threads and the [`Transport`]; recovery from the loss of a majority |
 //!
 //! # Invariants

@@ -3,7 +3,7 @@
 use std::sync::LazyLock;
 use std::time::Duration;
 
-use prometheus::{Counter, Histogram, HistogramVec, IntCounter, IntCounterVec, IntGauge};
+use prometheus::{Counter, Histogram, HistogramVec, IntCounter, IntCounterVec, IntGauge, IntGaugeVec};
 
 fn sizes(name: &str, help: &str) -> Histogram {
     let buckets = prometheus::exponential_buckets(1.0, 2.0, 12).expect("start, factor and count are positive constants");
@@ -108,7 +108,7 @@ pub(crate) static WRITE_BACKLOG: LazyLock<Counter> = LazyLock::new(|| {
 pub(crate) static LIMITING_STORES: LazyLock<IntGauge> = LazyLock::new(|| {
     base::metrics::gauge(
         "ferrite_raftstore_limiting_stores",
-        "Stores whose flushes or compactions limit the writes of this store's leaders, including itself",
+        "Stores whose flushes, compactions or lag limit the writes of this store's leaders, including itself",
     )
 });
 pub(crate) static MEMORY_REJECTIONS: LazyLock<IntCounterVec> = LazyLock::new(|| {
@@ -135,5 +135,32 @@ pub(crate) static LOG_BUDGET: LazyLock<IntGauge> = LazyLock::new(|| {
     base::metrics::gauge(
         "ferrite_raftstore_log_budget_bytes",
         "Budget of the Raft log. From three quarters of it on, leaders stop keeping entries for stores that are down",
+    )
+});
+pub(crate) static ENTRY_CACHE: LazyLock<IntGauge> = LazyLock::new(|| {
+    base::metrics::gauge(
+        "ferrite_raftstore_entry_cache_bytes",
+        "Raft entries in memory that are not applied yet, or that a follower lacks",
+    )
+});
+pub(crate) static LAG: LazyLock<IntGaugeVec> = LazyLock::new(|| {
+    base::metrics::gauges(
+        "ferrite_raftstore_lag_bytes",
+        "Estimated entries and snapshots that another store's voters need from this store's leaders. Absent without a lag",
+        &["store"],
+    )
+});
+pub(crate) static LAG_SECONDS_LEFT: LazyLock<IntGaugeVec> = LazyLock::new(|| {
+    base::metrics::gauges(
+        "ferrite_raftstore_lag_seconds_left",
+        "Time that a lagging store needs to catch up with this store's leaders, or -1 if it is not gaining",
+        &["store"],
+    )
+});
+pub(crate) static LAG_WRITE_LIMIT: LazyLock<IntGaugeVec> = LazyLock::new(|| {
+    base::metrics::gauges(
+        "ferrite_raftstore_lag_write_limit_bytes",
+        "Bytes per second to which this store's leaders slow their writes so that a lagging store catches up, or 0",
+        &["store"],
     )
 });

@@ -48,6 +48,7 @@ mod flashback;
 mod fork;
 mod hibernate;
 mod invariants;
+mod lag;
 pub mod lease;
 pub mod log_cache;
 mod merge;
@@ -91,6 +92,7 @@ use crate::timers::{Moment, Timers};
 
 pub use compaction::{LogSize, MemoryPressure};
 pub use event::{Activity, Effects, Event, ServeRead, Transition};
+pub use lag::{Lag, LagRole, Plan};
 pub use report::Report;
 pub use size::SplitWanted;
 
@@ -139,6 +141,7 @@ pub struct Peer {
     support: support::Support,
     quiet: quiet::Quiet,
     remotes: remotes::Remotes,
+    lags: lag::Lags,
     snapshots: snapshot::Snapshots,
     rebuild: rebuild::Rebuild,
     quarantine: Quarantine,
@@ -203,6 +206,7 @@ impl Peer {
             support: support::Support::default(),
             quiet: quiet::Quiet::new(now),
             remotes: remotes::Remotes::default(),
+            lags: lag::Lags::default(),
             snapshots: snapshot::Snapshots::default(),
             rebuild: rebuild::Rebuild::default(),
             quarantine: Quarantine::default(),
@@ -243,6 +247,7 @@ impl Peer {
         self.maybe_flush_writes(now, &mut fx);
         self.flush_reads(now, &mut fx);
         self.collect_ready(now, &mut fx);
+        self.report_lags(now, &mut fx);
         self.attach_lineage(&mut fx);
         self.pace_applier(now, &mut fx);
         self.maybe_become_quiet(now);
@@ -303,6 +308,7 @@ impl Peer {
             Event::Applied(applied) => self.on_applied(now, applied, fx),
             Event::Fetched { fetch, entries } => self.on_fetched(fetch, entries),
             Event::Generated(generated) => self.on_generated(generated),
+            Event::Plan { to, ticket, plan } => self.on_plan(to, ticket, plan),
             Event::OfferSnapshot { to } => self.on_offer_snapshot(to),
             Event::SnapshotSent { to, ok } => self.on_snapshot_sent(to, ok, fx),
             Event::Measured(measured) => self.on_measured(now, measured, fx),
@@ -310,6 +316,7 @@ impl Peer {
             Event::Durable { applied } => self.on_durable(now, applied, fx),
             Event::TrimLog => self.on_trim_log(now, fx),
             Event::LimitLog(share) => self.on_limit_log(now, share, fx),
+            Event::CutLog(share) => self.on_cut_log(now, share, fx),
             Event::DiscardLog => self.on_discard_log(fx),
         }
     }
@@ -344,6 +351,7 @@ impl Peer {
             self.remotes.last_contact.insert(from.id, now);
             self.merge.on_response(from.id);
             self.transfer.on_response(from.id);
+            self.on_backlog(from.id, message.is_backlogged);
         }
         self.election.sync_times.on_message(from.id, &message);
         let asks_for_vote = crate::message::is_vote_request(message.kind);

@@ -19,6 +19,7 @@
 
 mod applying;
 mod background;
+mod catch_up;
 mod control;
 mod crew;
 mod erasure;
@@ -145,6 +146,7 @@ pub(crate) struct Shared {
     /// Lock it before `peers` and `wakes`.
     pacer: TimedMutex<Pacer>,
     wakes: TimedMutex<wakes::WakeLog>,
+    catch_up: catch_up::CatchingUp,
     write_limits: write_limit::WriteLimits,
     /// Whether `liveness` knows of a store that lacks disk space. Every write checks this.
     any_full: AtomicBool,
@@ -233,6 +235,7 @@ impl RaftStore {
         let shared = Arc::new(Shared {
             store_id: parts.store,
             cluster: parts.cluster,
+            catch_up: catch_up::CatchingUp::new(&config, parts.entry_memory),
             config,
             engine: parts.engine,
             log_space: log_space::LogSpace::new(parts.log.purge_threshold(), parts.entry_memory),

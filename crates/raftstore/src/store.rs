@@ -3,6 +3,7 @@
 //! [`Store`] makes the decisions and a shell executes them. It owns no peers, so a shell can distribute them over threads.
 //! [`liveness`], [`pacer`], [`repair`] and [`sweep`] make the other decisions that concern many peers at once.
 
+pub mod catch_up;
 mod fork;
 pub mod liveness;
 pub mod log_budget;

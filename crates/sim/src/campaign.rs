@@ -158,7 +158,13 @@ pub fn goals(plan: &Plan, summary: &Summary) -> (Vec<String>, bool) {
     // clients hardly pause.
     let is_exempt = matches!(
         plan.workload,
-        Workload::Combined | Workload::Feeds | Workload::Apps | Workload::Overload | Workload::Rollback | Workload::Races
+        Workload::Combined
+            | Workload::Feeds
+            | Workload::Apps
+            | Workload::Overload
+            | Workload::Absence
+            | Workload::Rollback
+            | Workload::Races
     );
     if cfg!(feature = "speed-goal") && !is_exempt {
         let speed = summary.speed();

@@ -13,7 +13,7 @@ pub struct Counts(BTreeMap<&'static str, u64>);
 /// Returns the number of seeds at which a campaign must reach all of its [`sites`].
 pub fn seeds_for_coverage(workload: Workload) -> u64 {
     match workload {
-        Workload::Combined | Workload::Overload => 16,
+        Workload::Combined | Workload::Overload | Workload::Absence => 16,
         // Fewer than 1% of its seeds reach the rarest sites.
         Workload::Txn => 1000,
         _ => 100,
@@ -29,6 +29,7 @@ pub fn sites(workload: Workload) -> Vec<&'static str> {
         Workload::Members => MEMBERS.to_vec(),
         Workload::Combined => COMBINED.to_vec(),
         Workload::Overload => OVERLOAD.to_vec(),
+        Workload::Absence => ABSENCE.to_vec(),
         Workload::Elastic => all.chain(&ELASTIC).copied().collect(),
         Workload::Txn => all.chain(&TRANSACTIONS).copied().collect(),
         Workload::Progress => PROGRESS.to_vec(),
@@ -79,6 +80,7 @@ const ROLLBACK: &[&str] = &[
     "replica_forked",
     "fork_chosen",
     "fork_without_loss",
+    "fork_beyond_lineages",
     "split_applied",
     "crash_while_merging",
     "crash_at_vote",
@@ -299,9 +301,20 @@ const OVERLOAD: [&str; 7] = [
     "follower_queued",
 ];
 
+/// Sites of the `absence` workload.
+const ABSENCE: &[&str] = &[
+    "turn_for_replay",
+    "turn_for_snapshot",
+    "slow_store_returned",
+    "receiver_died",
+    "snapshot_met_hung_disk",
+    "snapshot_cancelled",
+];
+
 /// Sites of the `progress` workload.
 const PROGRESS: &[&str] = &[
     "lasting_slow_majority",
+    "lasting_merges",
     "lasting_idleness",
     "lasting_crash",
     "lasting_pause",

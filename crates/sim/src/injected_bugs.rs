@@ -87,6 +87,9 @@ impl Bug {
                 | raftstore::injected_bugs::Bug::LeaseOverPause
                 | raftstore::injected_bugs::Bug::LeaseUntilWake,
             ) => Workload::Leases,
+            Bug::Raft(
+                raftstore::injected_bugs::Bug::LogAfterSnapshotNotKept | raftstore::injected_bugs::Bug::StalledReceiverHoldsSlots,
+            ) => Workload::Absence,
             Bug::Raft(_) => Workload::All,
             Bug::Feed(_) => Workload::Feeds,
             Bug::Client(_)

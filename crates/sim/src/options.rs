@@ -85,6 +85,14 @@ impl TxnOptions {
     }
 }
 
+/// How stores send Raft snapshots.
+#[derive(Clone, Copy, Debug)]
+pub struct SnapshotOptions {
+    pub slots: usize,
+    /// The time of a transfer, before the network's delay.
+    pub duration: Duration,
+}
+
 /// The memtable size of the real engine. A run fills a few dozen memtables.
 const MEMTABLE: ByteSize = ByteSize(16 << 10);
 /// A split threshold that no run reaches.
@@ -179,6 +187,9 @@ pub struct Options {
     pub hibernate_after: Duration,
     /// The idle regions that may be awake for an election or to catch up on one store.
     pub turns_max: usize,
+    pub snapshots: SnapshotOptions,
+    /// The bytes that replays of the log may have in flight to one store.
+    pub replay_window: u64,
     pub region_heartbeat: Duration,
     /// Periods in which all clients are idle.
     pub idle_periods: Option<Recurring>,
@@ -277,6 +288,11 @@ impl Options {
             clock_drift_percent: 0,
             hibernate_after: Duration::ZERO,
             turns_max: TURNS_MAX,
+            snapshots: SnapshotOptions {
+                slots: 4,
+                duration: Duration::ZERO,
+            },
+            replay_window: 64 << 20,
             region_heartbeat: Duration::from_secs(1),
             idle_periods: None,
             lease: Duration::from_millis(800),

@@ -93,6 +93,7 @@ fn run_world(task: Task, options: Options) -> (Report, History) {
     let mut world = World::new(task.seed, options, task.workload.of_seed(task.seed), task.tracing);
     let outcome = match task.workload {
         Workload::Overload => world.overload().and_then(|()| finish(&mut world)),
+        Workload::Absence => world.absence().and_then(|()| finish(&mut world)),
         Workload::Rollback => world.fork(Rng::stream(task.seed, "rollback")),
         _ => run_phases(&mut world),
     };

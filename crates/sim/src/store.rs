@@ -7,6 +7,7 @@
 //! store.
 
 mod ahead;
+mod catch_up;
 mod data;
 mod executor;
 mod feed;
@@ -24,7 +25,7 @@ mod tables;
 mod tasks;
 mod wire;
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -38,6 +39,7 @@ use raftstore::log::{LogPosition, RaftLog, RaftWrite};
 use raftstore::peer::{Effects, Event, Peer};
 use raftstore::registry::NewSplitPeer;
 use raftstore::snapshot::{Key, Snapshots};
+use raftstore::store::catch_up::CatchUp;
 use raftstore::store::liveness::StoreLiveness;
 use raftstore::store::log_budget::LogBudget;
 use raftstore::store::pacer::Pacer;
@@ -45,6 +47,7 @@ use raftstore::store::{Decision, Store as Control};
 use raftstore::{Config, RaftMessage};
 use storage::ApiVersion;
 
+use self::catch_up::Stream;
 pub use self::data::Data;
 pub use self::executor::Executor;
 pub use self::feed::FeedStream;
@@ -57,12 +60,10 @@ use crate::disk::Disk;
 use crate::fail::{FailPoints, Failing};
 use crate::message::{Message, TxnResponse};
 use crate::network::Node;
+use crate::options::SnapshotOptions;
 use crate::rng::Rng;
 
 pub const CLUSTER: ClusterId = ClusterId(7);
-
-/// A Raft snapshot transfer that takes longer than this counts as failed.
-const SNAPSHOT_TIME_MAX: Duration = Duration::from_secs(2);
 
 /// A store's timer.
 #[derive(Debug)]
@@ -83,7 +84,9 @@ pub enum Timer {
     /// Background work has completed, such as reading old entries or generating a Raft snapshot.
     Background(RegionId, PeerId, Box<dyn FnOnceEvent>),
     /// A Raft snapshot transfer has timed out.
-    SnapshotOverdue(RegionId, PeerId),
+    SnapshotOverdue(Stream),
+    /// A Raft snapshot has been read, and leaves with this message.
+    SnapshotRead(Stream, Box<RaftMessage>, Bytes),
     /// A timer of the store's tasks is due.
     Tasks,
 }
@@ -100,6 +103,7 @@ impl Timer {
             Timer::Flushed { .. } => "flushed",
             Timer::Background(..) => "background",
             Timer::SnapshotOverdue(..) => "snapshot-overdue",
+            Timer::SnapshotRead(..) => "snapshot-read",
             Timer::Tasks => "tasks",
         }
     }
@@ -127,6 +131,8 @@ impl std::fmt::Debug for dyn FnOnceEvent {
 pub struct Out {
     pub send: Vec<(Node, Message)>,
     pub wake: Vec<(MonoTime, Timer)>,
+    /// The messages of the Raft snapshots whose transfer begins. They are in `send` once it ends.
+    pub begun_snapshots: Vec<RaftMessage>,
 }
 
 /// The simulation parameters of a store, in addition to its configuration.
@@ -137,6 +143,8 @@ pub struct StoreOptions {
     pub batch_max: usize,
     pub event_cost: Duration,
     pub turns_max: usize,
+    pub snapshots: SnapshotOptions,
+    pub replay_window: u64,
     pub flush_interval: Duration,
     pub log_threshold_bytes: Option<u64>,
     /// Whether pessimistic locks stay in the leader's memory.
@@ -195,13 +203,13 @@ pub struct Store {
     ticks: u64,
     liveness: StoreLiveness,
     log_budget: LogBudget,
+    catch_up: CatchUp,
     integrity: Integrity,
     /// Raft log writes that wait for the sync in flight to complete.
     writes: Vec<RaftWrite>,
     /// Raft log writes that are being synced.
     syncing: Vec<RaftWrite>,
-    /// Peers to which a Raft snapshot is being sent.
-    streams: BTreeSet<(RegionId, PeerId)>,
+    streams: Vec<Stream>,
     split_recently: bool,
     merged_recently: bool,
     /// The number of entries by which the last apply task was ahead of its Raft log.
@@ -251,8 +259,11 @@ impl Store {
         let host = Host::new(id, data.engine.clone(), rng.seed() >> 1);
         let task_rng = Rng::stream(rng.seed(), "tasks");
         let service = Service::start(host, &data, &options, control.registry().tap(), now, task_rng);
+        let mut catch_up = CatchUp::new(&config, options.replay_window);
+        catch_up.set_slots(options.snapshots.slots);
         let mut store = Store {
             id,
+            catch_up,
             config,
             service,
             pending_splits: PendingSplits::default(),
@@ -271,7 +282,7 @@ impl Store {
             integrity: Integrity::default(),
             writes: Vec::new(),
             syncing: Vec::new(),
-            streams: BTreeSet::new(),
+            streams: Vec::new(),
             split_recently: false,
             merged_recently: false,
             applied_ahead: 0,
@@ -332,19 +343,7 @@ impl Store {
         match message {
             Message::Raft(message) if message.is_beat => self.liveness.on_message(&message, now),
             Message::Raft(message) => drop(self.on_raft(now, message, None, out)),
-            Message::Snapshot { message, file } => {
-                let region = RegionId(message.region_id);
-                let to_peer = message.to.as_ref().map_or(0, |peer| peer.id);
-                let ok = self.take_space_for_snapshot(&message, file.len() as u64) && self.on_raft(now, message, Some(file), out);
-                out.send.push((
-                    from,
-                    Message::SnapshotDone {
-                        region,
-                        to_peer: PeerId(to_peer),
-                        ok,
-                    },
-                ));
-            }
+            Message::Snapshot { message, file } => self.on_snapshot(now, from, message, file, out),
             Message::SnapshotDone { region, to_peer, ok } => self.end_stream(now, region, to_peer, ok, out),
             Message::Request(request) => self.service.on_raw_request(now, from, request),
             Message::TxnRequest(request) => self.service.on_txn_request(now, from, request),
@@ -483,7 +482,8 @@ impl Store {
             }
             Timer::Flushed { mark, applied } => self.on_flushed(now, mark, applied, out),
             Timer::Background(region, peer, work) => self.post_to(now, region, peer, work.call(), out),
-            Timer::SnapshotOverdue(region, peer) => self.end_stream(now, region, peer, false, out),
+            Timer::SnapshotOverdue(stream) => self.on_snapshot_overdue(now, stream, out),
+            Timer::SnapshotRead(stream, message, file) => self.on_snapshot_read(stream, *message, file, out),
             Timer::Tasks => {}
         }
         self.start_sync(now, disk, out);
@@ -505,7 +505,11 @@ impl Store {
     fn apply_effects(&mut self, now: MonoTime, region: RegionId, mut fx: Effects, out: &mut Out) {
         let Some(cell) = self.cells.get_mut(&region) else { return };
         let peer = cell.peer.peer_id();
+        self.catch_up.on_written(cell.peer.region(), fx.appended_bytes);
         self.record_activity(now, region, &fx, out);
+        if let Some(lags) = &fx.lags {
+            self.on_lags(now, region, lags, out);
+        }
         for task in fx.apply {
             self.queue_task(now, region, task, out);
         }
@@ -608,6 +612,7 @@ impl Store {
     fn end_merged(&mut self, region: RegionId) {
         self.counts.add("merge_applied");
         self.pacer.forget(region);
+        self.catch_up.on_lags(region, &[]);
         if let Some(mut cell) = self.cells.remove(&region) {
             self.counts
                 .add_many("merge_applied_where_source_led", u64::from(cell.peer.is_leader()));
@@ -631,6 +636,7 @@ impl Store {
     fn destroy(&mut self, region: RegionId) {
         let Some(cell) = self.cells.remove(&region) else { return };
         self.pacer.forget(region);
+        self.catch_up.on_lags(region, &[]);
         self.service.host.publish(region, None);
         // Writing these later would recreate the log.
         self.writes.retain(|write| write.region != region);
@@ -735,7 +741,7 @@ impl Store {
     /// Counts the state of the peer when it applied a split.
     fn note_split(&mut self, region: RegionId) {
         let Some(cell) = self.cells.get(&region) else { return };
-        let streams = self.streams.range((region, PeerId(0))..=(region, PeerId(u64::MAX)));
+        let streams = self.streams.iter().filter(|stream| stream.region == region);
         let (streams, leads) = (streams.count() as u64, cell.peer.is_leader());
         self.counts.add("split_applied");
         self.counts.add_many("split_during_snapshot", streams.min(1));
@@ -751,34 +757,6 @@ impl Store {
     fn send_raft(&mut self, message: RaftMessage, out: &mut Out) {
         let to = message.to.as_ref().map_or(0, |peer| peer.store_id);
         out.send.push((Node::Store(to), Message::Raft(message)));
-    }
-
-    fn send_snapshot(&mut self, now: MonoTime, mut message: RaftMessage, out: &mut Out) {
-        self.describe_snapshot(&mut message);
-        let region = RegionId(message.region_id);
-        let Some(to) = message.to else { return };
-        let file = snapshot_key(&message).and_then(|key| self.data.snapshots.made(key));
-        let Some(file) = file else {
-            return self.post(
-                now,
-                region,
-                Event::SnapshotSent {
-                    to: PeerId(to.id),
-                    ok: false,
-                },
-                out,
-            );
-        };
-        self.streams.insert((region, PeerId(to.id)));
-        out.send.push((Node::Store(to.store_id), Message::Snapshot { message, file }));
-        out.wake
-            .push((now + SNAPSHOT_TIME_MAX, Timer::SnapshotOverdue(region, PeerId(to.id))));
-    }
-
-    fn end_stream(&mut self, now: MonoTime, region: RegionId, to: PeerId, ok: bool, out: &mut Out) {
-        if self.streams.remove(&(region, to)) {
-            self.post(now, region, Event::SnapshotSent { to, ok }, out);
-        }
     }
 
     /// Stops the store's process after a fatal error.

@@ -3,6 +3,7 @@
 //! All events are handled in sequence from one queue, and all randomness comes from the seed. The seed therefore determines the
 //! run, and [`World::trace_hash`] shows whether two runs were identical.
 
+mod absence;
 mod apps;
 mod clients;
 mod disks;
@@ -523,9 +524,14 @@ impl World {
                 },
             );
         }
+        for message in &out.begun_snapshots {
+            self.observer.observe(message)?;
+        }
         for (to, message) in out.send {
             if let Message::Raft(raft) | Message::Snapshot { message: raft, .. } = &message {
-                self.observer.observe(raft)?;
+                if matches!(message, Message::Raft(_)) {
+                    self.observer.observe(raft)?;
+                }
                 self.counts
                     .add_many("transfer_began", u64::from(raft.kind == kind::TIMEOUT_NOW));
                 if raft.kind == kind::HEARTBEAT {
@@ -584,6 +590,8 @@ impl World {
             batch_max: self.options.batch_max,
             event_cost: self.options.event_cost,
             turns_max: self.options.turns_max,
+            snapshots: self.options.snapshots,
+            replay_window: self.options.replay_window,
             log_threshold_bytes: self.options.log_threshold_bytes,
             flush_interval: self.options.flush_interval,
             fail_points: slot.fail_points.clone(),

@@ -1,4 +1,5 @@
-//! Delays writes to the rate that the engines of a region's stores can sustain ([`engine::limiter`]).
+//! Delays writes to the rate that the engines of a region's stores can sustain ([`engine::limiter`]), or at which a
+//! lagging store catches up.
 //!
 //! A write waits here before it takes a latch or reaches Raft, so it holds up nothing else. Only writes that store new values wait.
 //! Commits, rollbacks, lock requests and deletes pass, because they release locks or space.
@@ -37,19 +38,19 @@ const PAUSE_MAX: Duration = Duration::from_millis(20);
 const CHANGE_BYTES: usize = 64;
 
 const BUSY: kv::Error = kv::Error::Busy {
-    reason: "writes are limited, because flushes or compactions are behind",
+    reason: "writes are limited, because a store is behind with its flushes, compactions or replicas",
 };
 
 static DELAYS: LazyLock<Histogram> = LazyLock::new(|| {
     base::metrics::latency(
         "ferrite_storage_throttle_seconds",
-        "Time that writes waited because the flushes or compactions of a store were behind.",
+        "Time that writes waited because a store was behind with its flushes, compactions or replicas.",
     )
 });
 static REJECTED: LazyLock<IntCounter> = LazyLock::new(|| {
     base::metrics::counter(
         "ferrite_storage_throttle_rejected_total",
-        "Writes that were rejected as busy, because they would have waited too long for flushes or compactions.",
+        "Writes that were rejected as busy, because they would have waited too long for a store that is behind.",
     )
 });
 

@@ -113,6 +113,14 @@ impl Node {
         std::fs::remove_dir_all(&self.data_dir).expect("its data can be removed");
     }
 
+    /// Makes a copied data directory look like the original, as a snapshot of its volume does.
+    pub fn accept_copy(&self) {
+        let files = ["pd", "store"].map(|part| self.data_dir().join(part).join("FINGERPRINT"));
+        for file in files.iter().filter(|file| file.exists()) {
+            std::fs::remove_file(file).expect("remove the fingerprint");
+        }
+    }
+
     /// Starts the process; it is ready when [`Node::must_be_ready`] returns.
     #[track_caller]
     pub fn start(&mut self) {

@@ -25,7 +25,7 @@ use crate::{bindings, codegen, dpdk, needs, sim, system};
 
 /// Each simulator workload, with enough seeds to reach all of its coverage sites, and with the number of seeds in CI. For their
 /// sites, `feeds`, `apps` and `progress` would need 100.
-const SIMULATIONS: [(&str, &str, u32, u32); 11] = [
+const SIMULATIONS: [(&str, &str, u32, u32); 12] = [
     ("simulation: raw operations", "all", 200, 20),
     ("simulation: transactions", "txn", 1000, 50),
     ("simulation: splits, merges and moves", "elastic", 300, 20),
@@ -33,6 +33,7 @@ const SIMULATIONS: [(&str, &str, u32, u32); 11] = [
     ("simulation: change feeds", "feeds", 28, 7),
     ("simulation: the Rust client", "apps", 15, 5),
     ("simulation: overload", "overload", 16, 1),
+    ("simulation: absence", "absence", 16, 1),
     ("simulation: progress under lasting faults", "progress", 32, 4),
     ("simulation: leases", "leases", 20, 5),
     ("simulation: races", "races", 100, 10),

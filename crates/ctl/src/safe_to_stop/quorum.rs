@@ -141,7 +141,7 @@ impl Check {
             stopping_stores: stopping.iter().filter_map(|node| store_id(node)).collect(),
             other_stores: others
                 .iter()
-                .filter_map(|node| Some((store_id(node)?, node.problem())))
+                .filter_map(|node| Some((store_id(node)?, node.problem().or_else(|| lag(nodes, store_id(node)?)))))
                 .collect(),
             links: BrokenLinks::of_reports(nodes.iter().filter_map(links_of)),
             next_key: Some(Bytes::new()),
@@ -221,9 +221,23 @@ impl Check {
             Some(Some(problem)) => Some(problem.clone()),
             Some(None) if !lags => None,
             // An unknown store has joined during the check.
-            Some(None) | None => Some(format!("replicas on store {} have not caught up", peer.store_id)),
+            Some(None) | None => Some(not_caught_up(peer.store_id)),
         }
     }
+}
+
+/// Describes a store that is still catching up. Only its leaders keep the entries that it lacks, so after a stop it might need a
+/// snapshot of each region.
+fn lag(nodes: &[Node], store: u64) -> Option<String> {
+    let lags = nodes
+        .iter()
+        .filter_map(|node| node.state.as_ref())
+        .any(|state| state.lags.contains_key(&store));
+    lags.then(|| not_caught_up(store))
+}
+
+fn not_caught_up(store: u64) -> String {
+    format!("replicas on store {store} have not caught up")
 }
 
 const TOO_FEW_REPLICAS: &str = "too few replicas are on other nodes";
@@ -322,6 +336,15 @@ mod tests {
         let mut check = Check::new(nodes, name).unwrap();
         check.add_region(&region, false);
         check.reasons().join("; ")
+    }
+
+    #[test]
+    fn a_store_that_replays_the_log_does_not_count() {
+        let mut nodes = cluster();
+        nodes[0].state.as_mut().unwrap().lags.insert(3, dashboard::Lag::default());
+        assert!(reasons(&nodes, "1", region("1 2 3")).ends_with("replicas on store 3 have not caught up"));
+        assert_eq!(reasons(&nodes, "3", region("1 2 3")), "");
+        assert_eq!(reasons(&nodes, "1", region("1 2 4")), "");
     }
 
     #[test]

@@ -7,7 +7,7 @@ use base::ClusterLevel;
 use pd::etcd::ORDINARY_BYTES_MAX;
 
 use super::Condition::{self, *};
-use super::{Finding, NAMES_MAX, links, zones};
+use super::{Finding, NAMES_MAX, lag, links, zones};
 use crate::collector::{Cluster, FAILURES_MAX};
 use crate::topology::Store;
 
@@ -33,6 +33,7 @@ pub fn findings(cluster: &Cluster) -> Vec<Finding> {
         check_stores,
         links::check,
         zones::check,
+        lag::check,
         check_hung_disks,
         check_rollbacks,
         check_forks,

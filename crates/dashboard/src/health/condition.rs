@@ -115,6 +115,8 @@ conditions! {
         "Add stores with matching labels, or change the rule. See `ferrite ctl placement rule list`.";
     RegionsUnderReplicated: "regions_under_replicated", Warning, Cluster, "Regions with a missing or lagging replica",
         "Start or replace the stores that are down, or add one. See `ferrite ctl placement rule check`.";
+    LagGrowing: "lag_growing", Warning, Cluster, "Falling further behind",
+        "Check its disk and its network, or reduce the writes. Stop no other store until it has caught up.";
     SingleReplica: "single_replica", Warning, Cluster, "Data has only one replica, although there are several stores",
         "The loss of one disk loses data. With three stores, raise the count to 3. See `ferrite ctl placement rule list`.";
     ZoneDependency: "zone_dependency", Warning, Cluster, "The cluster would not survive the loss of a zone",
@@ -145,8 +147,8 @@ conditions! {
         "Fix the cause. See `ferrite ctl job`.";
     BackupOverdue: "backup_overdue", Warning, Cluster, "A scheduled backup is overdue",
         "Start an agent, or fix its failures. If the agents are busy, add one or raise --every. See `ferrite ctl backup schedule`.";
-    ClusterMoved: "cluster_moved", Warning, Cluster, "Schedules are paused after a start at new addresses",
-        "If this cluster replaces the one at the old addresses, run `ferrite ctl backup schedule resume --moved`. In a copy, \
+    ClusterMoved: "cluster_moved", Warning, Cluster, "Schedules are paused after a start from a copy or at new addresses",
+        "If this cluster replaces the original, run `ferrite ctl backup schedule resume --moved`. In a copy, \
          remove the schedules.";
     AgentMissing: "agent_missing", Warning, Cluster, "No agent can run a backup schedule",
         "Start `ferrite agent` with that name in its configuration. See `ferrite ctl backup schedule agents`.";
@@ -165,6 +167,8 @@ conditions! {
 
     CorruptionRepaired: "corruption_repaired", Notice, Node, "Corruption was repaired",
         "Check the disk, and replace it if this repeats.";
+    StoreCatchingUp: "store_catching_up", Notice, Cluster, "Catching up",
+        "Wait, and stop no other store until it has caught up.";
     StoreDraining: "store_draining", Notice, Cluster, "Draining",
         "Stop it once `ferrite ctl store` shows it as removed. If its node runs a PD member, remove that first.";
     MixedVersions: "mixed_versions", Notice, Cluster, "Nodes run different versions",

@@ -6,6 +6,7 @@ use parking_lot::Mutex;
 use proto::pdpb::StoreLink;
 use serde::{Deserialize, Serialize};
 
+use super::lag::Lag;
 use super::writes::WriteState;
 
 /// This many crashes within `CRASH_LOOP_WINDOW_MS` are a crash loop.
@@ -71,6 +72,8 @@ pub struct NodeState {
     pub is_crash_looping: bool,
     /// Idle regions that wait for their turn to elect a leader or to catch up.
     pub queued_regions: u64,
+    /// The stores whose voters are behind the leaders of this process, by their IDs.
+    pub lags: BTreeMap<u64, Lag>,
     /// By the address of the store or PD member.
     pub writes: BTreeMap<String, WriteState>,
     pub are_requests_failing: bool,

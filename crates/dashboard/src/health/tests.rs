@@ -68,6 +68,35 @@ fn writes(cluster: &mut Cluster, id: u64) -> &mut WriteState {
     state.writes.entry(format!("db-{id}")).or_default()
 }
 
+fn lag(growing_bytes: u64) -> crate::Lag {
+    crate::Lag {
+        replicas: 1,
+        bytes: 4 << 20,
+        growing_bytes,
+        seconds_left: Some(90),
+        write_limit: 8 << 20,
+    }
+}
+
+#[test]
+fn the_lags_behind_all_leaders_add_up() {
+    let mut cluster = healthy(3);
+    for leader in [1, 3] {
+        node(&mut cluster, leader)
+            .report
+            .as_mut()
+            .unwrap()
+            .state
+            .lags
+            .insert(2, lag(0));
+    }
+    let messages = Vec::from_iter(findings(&cluster).iter().map(Finding::message));
+    assert_eq!(
+        messages,
+        ["Catching up: store 2 (db-2), which is 8MiB behind and needs about 90s, so writes are slowed to 16MiB/s"]
+    );
+}
+
 fn wait_minutes(cluster: &mut Cluster, minutes: u64) {
     cluster.update_journal();
     cluster.journal.rounds += minutes * 60 / cluster.timings.dashboard_poll.as_secs();
@@ -171,6 +200,8 @@ fn health_with(condition: Condition) -> Health {
         }
         JobLagging => add_job(c, "unfinished", "continuous-backup"),
         CorruptionRepaired => report(c).gauges.corrupt_blocks = 1,
+        LagGrowing => drop(state(c).lags.insert(2, lag(3 << 20))),
+        StoreCatchingUp => drop(state(c).lags.insert(2, lag(1 << 20))),
         StoreDraining => c.topology.stores[0].is_being_removed = true,
         MixedVersions => report(c).version = "0.1.0 (commit)".into(),
         UpgradeUnfinished => c.topology.cluster_level = ClusterLevel::OLDEST,

@@ -461,6 +461,9 @@ impl Core {
     pub(super) fn tick(&self, is_idle: bool) -> Result<()> {
         let (ticks, finds) = (&mut *self.ticks.lock(), self.files.corruption.finds());
         self.reads.dead_ranges.on_tick();
+        for (cache, bytes) in [("block", self.files.cache_bytes()), ("row", self.reads.rows.bytes())] {
+            metrics::CACHE_BYTES.with_label_values(&[cache]).set(bytes as i64);
+        }
         ignore_transient(self.remove_released_loads())?;
         let mut has_work = self.reads.bursts.on_tick();
         has_work |= std::mem::replace(&mut ticks.corruption_finds, finds) != finds;

@@ -43,6 +43,10 @@ impl Weighter<u64, Row> for ByBytes {
 }
 
 impl Rows {
+    pub fn bytes(&self) -> u64 {
+        self.by_hash.weight()
+    }
+
     /// Creates a cache that grows up to `bytes`.
     pub fn new(bytes: u64) -> Rows {
         Rows {

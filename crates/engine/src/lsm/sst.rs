@@ -101,6 +101,11 @@ pub struct Files {
 }
 
 impl Files {
+    /// Returns the size of the cached and the pinned blocks.
+    pub fn cache_bytes(&self) -> u64 {
+        self.shared.cached_bytes() + self.shared.pinned_bytes()
+    }
+
     pub fn new(disk: &Disk, dir: &Path, cache_bytes: u64) -> Files {
         Files {
             disk: disk.clone(),

@@ -129,7 +129,7 @@ impl StoreNode {
         let replication = Replication::start(&base).await?;
         let metrics = StoreMetrics::export(replication.raft.clone(), safe_point, base.clock.shared());
         let requests = Requests::start(&base, &replication);
-        let running = base.pd.attach(&replication.raft, &requests.txn, &replication.network);
+        let running = base.pd.attach(&replication.raft, &requests.txn);
         let feeds = feeds::new(&base, &replication, &requests);
         base.clock.attach(&feeds);
         let backups = Backups::new(&base, &replication, &requests, prepared.port.local_addr()?);

@@ -19,7 +19,6 @@ use tracing::{debug, info};
 use crate::pd_client::{PdEvent, PdEventHandler};
 use crate::tasks::region_tasks::RegionTasks;
 use crate::tasks::split::Splitter;
-use crate::transport::Network;
 
 /// How long a leader transfer or merge waits for the region's in-memory locks to be persisted.
 const PERSIST_LOCKS_TIMEOUT: Duration = Duration::from_secs(1);
@@ -34,7 +33,6 @@ const TRANSFER_WAIT_MAX: Duration = Duration::from_secs(10);
 pub struct RunningStore {
     pub raft: RaftStore,
     pub txn: Arc<Txn>,
-    pub network: Network,
 }
 
 /// Empty until the store has started.
@@ -73,7 +71,7 @@ pub fn on_pd_event(started: RunningStoreCell, splitter: Arc<OnceLock<Splitter>>)
         match pd_events {
             PdEvent::ReportAllRegions => running.raft.report_all(),
             PdEvent::ReportRegion(region) => running.raft.report(region),
-            PdEvent::Balancing(learner) => running.network.on_balancing(learner),
+            PdEvent::Balancing(learner) => running.raft.on_balancing(learner),
             PdEvent::Operator {
                 region,
                 epoch,

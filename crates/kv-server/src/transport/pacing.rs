@@ -11,7 +11,7 @@ use raftstore::snapshot::CHUNK_BYTES_MAX;
 
 use super::TransportConfig;
 use super::rate_limiter::{RateLimiter, Rates};
-use super::slots::{Priority, Slots};
+use super::slots::Priority;
 
 /// PD's default, which also applies while PD has not sent a limit.
 const STORE_LIMIT_DEFAULT: usize = 4;
@@ -28,7 +28,6 @@ const NICENESS: i32 = 5;
 const PROMPT_PARTS: usize = 8;
 
 pub struct Pacing {
-    pub slots: Slots,
     limiter: RateLimiter,
     store_limit: AtomicUsize,
 }
@@ -41,21 +40,18 @@ struct Limits {
 
 impl Pacing {
     pub fn new(config: &TransportConfig) -> Pacing {
-        let pacing = Pacing {
-            slots: Slots::default(),
+        Pacing {
             limiter: RateLimiter::new(Limits::of(config, 0).rates),
             store_limit: AtomicUsize::new(0),
-        };
-        pacing.set_limits(config, 0);
-        pacing
+        }
     }
 
-    /// Applies to the transfers in progress too. A `store_limit` of zero is unknown.
-    pub fn set_limits(&self, config: &TransportConfig, store_limit: usize) {
+    /// Applies to the transfers in progress too. A `store_limit` of zero is unknown. Returns the number of slots.
+    pub fn set_limits(&self, config: &TransportConfig, store_limit: usize) -> usize {
         let limits = Limits::of(config, store_limit);
         self.store_limit.store(store_limit, Ordering::Relaxed);
         self.limiter.set_rates(limits.rates);
-        self.slots.set_count(limits.slots);
+        limits.slots
     }
 
     pub fn store_limit(&self) -> usize {

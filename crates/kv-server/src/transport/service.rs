@@ -20,7 +20,7 @@ use tracing::{info, warn};
 use txn::gc::SafePoint;
 
 use super::pacing::{self, Pacing};
-use super::slots::{Priority, Slot};
+use super::slots::{Priority, Slot, Slots};
 use super::transfers::{Stream, Transfers};
 use super::{MESSAGE_MAX, OldStores, frames, incoming, metrics};
 use crate::transport::TransportConfig;
@@ -56,6 +56,7 @@ pub struct Receiver {
     old_stores: OldStores,
     transfers: Transfers,
     pacing: Arc<Pacing>,
+    slots: Slots,
 }
 
 impl Receiver {
@@ -68,7 +69,7 @@ impl Receiver {
         begin: BeginSnapshot,
         config: &TransportConfig,
     ) -> Receiver {
-        Receiver {
+        let receiver = Receiver {
             cluster,
             store,
             deliver,
@@ -78,7 +79,10 @@ impl Receiver {
             old_stores: OldStores::default(),
             transfers: Transfers::default(),
             pacing: Arc::new(Pacing::new(config)),
-        }
+            slots: Slots::default(),
+        };
+        receiver.set_snapshot_limits(config, 0);
+        receiver
     }
 
     /// Makes it drop the messages and snapshots of these stores.
@@ -88,7 +92,7 @@ impl Receiver {
 
     /// Changes the concurrency and the rates of incoming Raft snapshots. `store_limit` is this store's, or zero if it is unknown.
     pub fn set_snapshot_limits(&self, config: &TransportConfig, store_limit: usize) {
-        self.pacing.set_limits(config, store_limit);
+        self.slots.set_count(self.pacing.set_limits(config, store_limit));
     }
 
     pub fn into_service(self) -> StoreTransportServer {
@@ -163,7 +167,7 @@ impl Receiver {
 
     async fn wait_for_slot(&self, priority: Priority) -> Result<Slot, Status> {
         let waiting_max = WAITING_MAX.min(WAITING_SPARE + self.pacing.store_limit());
-        let slot = self.pacing.slots.request(priority, waiting_max);
+        let slot = self.slots.request(priority, waiting_max);
         let slot = slot.ok_or_else(|| Status::resource_exhausted("this store's queue of incoming raft snapshots is full"))?;
         let slot = tokio::time::timeout(SLOT_TIMEOUT, slot).await.ok().and_then(Result::ok);
         slot.ok_or_else(|| Status::deadline_exceeded("timed out waiting for this store's other incoming raft snapshots"))

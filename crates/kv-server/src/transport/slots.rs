@@ -1,4 +1,4 @@
-//! Limits how many Raft snapshots are transferred at once. The others wait in a queue, where repairs come first.
+//! Limits how many Raft snapshots are received at once. The others wait in a queue, where repairs come first.
 //!
 //! A transfer is never interrupted, and one that balances is slow during a repair. So balancing leaves a quarter of the slots
 //! free. With four slots and ten balancing moves, three run, and a repair starts as soon as it arrives.

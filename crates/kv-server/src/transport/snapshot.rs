@@ -1,20 +1,21 @@
-//! Sends Raft snapshots, with limits on their concurrency and rate. Each has a thread that reads and compresses its data.
+//! Sends Raft snapshots, at a limited rate. Each has a thread that reads and compresses its data. [`raftstore::store::catch_up`]
+//! limits their number.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use base::{MonoTime, PeerId, StoreId};
+use base::StoreId;
 use futures::StreamExt;
 use parking_lot::Mutex;
 use proto::ferrite_raft::snapshot_part::Part as WirePart;
 use proto::ferrite_raft::store_transport_client::StoreTransportClient;
 use proto::ferrite_raft::{RaftMessage, SnapshotHead, SnapshotPart, SnapshotTransfer};
-use proto::metapb::PeerRole;
 use raftstore::snapshot::{Key, OutgoingSnapshot, Part};
 use tokio::sync::{mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
+use tokio_util::sync::CancellationToken;
 use tonic::{Code, Status};
 use tracing::{info, warn};
 
@@ -22,8 +23,6 @@ use super::pacing::{self, Pacing};
 use super::slots::Priority;
 use super::{MESSAGE_MAX, Network, TransportConfig, metrics};
 
-/// The maximum number of queued snapshots of each priority. More are rejected immediately, and Raft retries later.
-const WAITING_MAX: usize = 1024;
 /// Parts read ahead of the network.
 const READ_AHEAD: usize = 2;
 /// A transfer that takes longer is assumed to hang.
@@ -40,10 +39,8 @@ const RETRY_BACKOFFS: [Duration; 4] = [
 
 /// The snapshots that this store is sending.
 pub struct Outgoing {
-    /// The learners that PD has most recently added for balancing, and that have not got their snapshot.
-    balancing: Mutex<VecDeque<PeerId>>,
-    /// When a snapshot last failed to reach each store. Those that were queued by then fail too, and free their turns for others.
-    unreachable: Mutex<BTreeMap<u64, MonoTime>>,
+    /// Cancels the transfers to each store.
+    cancellations: Mutex<BTreeMap<StoreId, CancellationToken>>,
     pub pacing: Pacing,
 }
 
@@ -70,53 +67,33 @@ impl Drop for Outcome {
 impl Outgoing {
     pub fn new(config: &TransportConfig) -> Outgoing {
         Outgoing {
-            balancing: Mutex::default(),
-            unreachable: Mutex::default(),
+            cancellations: Mutex::default(),
             pacing: Pacing::new(config),
         }
     }
 
-    pub fn on_balancing(&self, learner: PeerId) {
-        let mut balancing = self.balancing.lock();
-        balancing.push_front(learner);
-        balancing.truncate(WAITING_MAX);
+    pub fn cancel(&self, store: StoreId) {
+        self.cancellations.lock().remove(&store).inspect(|token| token.cancel());
     }
 
-    pub fn send(&self, network: Network, message: RaftMessage, key: Key, done: Box<dyn FnOnce(bool) + Send>) {
+    pub fn send(&self, network: Network, message: RaftMessage, key: Key, priority: Priority, done: Box<dyn FnOnce(bool) + Send>) {
         let outcome = Outcome(Some(done));
-        // Hold a reference to the engine snapshot, which keeps it alive while the transfer is queued.
         let Some(made) = network.0.snapshots.made(key) else {
             return;
         };
-        let peer = message.to.unwrap_or_default();
-        let is_balancing = peer.role() == PeerRole::Learner && self.balancing.lock().contains(&PeerId(peer.id));
-        let priority = if is_balancing { Priority::Balancing } else { Priority::Repair };
-        let Some(slot) = self.pacing.slots.request(priority, WAITING_MAX) else {
-            metrics::SNAPSHOTS.with_label_values(&["sent", "refused"]).inc();
-            return;
-        };
-        let (runtime, stop, queued) = (network.0.runtime.clone(), network.0.stop.clone(), MonoTime::now());
+        let (region_id, to) = (message.region_id, message.to.unwrap_or_default().store_id);
+        let cancellation = self.cancellations.lock().entry(StoreId(to)).or_default().clone();
+        let (runtime, stop) = (network.0.runtime.clone(), network.0.stop.clone());
         let work = async move {
-            let Ok(_slot) = slot.await else { return };
-            let (region_id, to) = (message.region_id, peer.store_id);
-            let unreachable = &network.0.outgoing.unreachable;
-            if unreachable.lock().get(&to).is_some_and(|failed| queued < *failed) {
-                metrics::SNAPSHOTS.with_label_values(&["sent", "failed"]).inc();
-                return;
-            }
             let is_offer = message.region_bytes > 0 && !message.is_needed;
-            let sent = tokio::time::timeout(SEND_TIME_MAX, send(&network, StoreId(to), message, &made, priority)).await;
-            let sent = sent.unwrap_or_else(|_| Err(Status::deadline_exceeded("timed out")));
-            if sent
-                .as_ref()
-                .is_err_and(|status| matches!(status.code(), Code::Unavailable | Code::DeadlineExceeded))
-            {
-                unreachable.lock().insert(to, MonoTime::now());
-            }
+            let sending = tokio::time::timeout(SEND_TIME_MAX, send(&network, StoreId(to), message, &made, priority));
+            let sent = match cancellation.run_until_cancelled(sending).await {
+                Some(sent) => sent.unwrap_or_else(|_| Err(Status::deadline_exceeded("timed out"))),
+                None => Err(Status::cancelled("the store is unreachable, or its disk hangs")),
+            };
             let result = match &sent {
                 Ok(bytes) => {
                     info!(region_id, store_id = to, bytes, "raft snapshot sent");
-                    network.0.outgoing.balancing.lock().retain(|learner| learner.0 != peer.id);
                     "ok"
                 }
                 // An almost full store rejects every offer that would not free space.

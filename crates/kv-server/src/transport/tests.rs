@@ -308,6 +308,7 @@ async fn send_snapshot(network: &Network, message: RaftMessage, key: Key) -> boo
     network.send_snapshot(
         message,
         key,
+        false,
         Box::new(move |done| report.send(done).expect("the test waits for the outcome")),
     );
     tokio::time::timeout(TIMEOUT, reported)
@@ -450,26 +451,6 @@ async fn a_corrupt_or_missing_raft_snapshot_is_rejected() {
     assert_eq!(send(parts).await, Ok(()));
 }
 
-/// Otherwise each would hold a slot for all its attempts, and the snapshots for healthy stores would wait for up to an hour.
-#[tokio::test]
-async fn the_queued_snapshots_for_an_unreachable_store_fail_together() {
-    let (dir, attempts) = (
-        tempfile::tempdir().expect("a temporary directory"),
-        Arc::new(AtomicU64::new(0)),
-    );
-    let (mut network, counted) = (network(free_port().local_addr().expect("an address"), &dir), attempts.clone());
-    Arc::get_mut(&mut network.0).expect("it has no tasks yet").resolve = Arc::new(move |_| {
-        counted.fetch_add(1, Ordering::Relaxed);
-        async { Err("it is down".to_owned()) }.boxed()
-    });
-    let (message, generated) = make_snapshot(&network, 1);
-    let sends = (0..12).map(|_| send_snapshot(&network, message.clone(), generated.key));
-    assert_eq!(futures::future::join_all(sends).await, [false; 12]);
-    assert_eq!(attempts.load(Ordering::Relaxed), 20, "five for each of four slots");
-    network.send_snapshot(message, generated.key, Box::new(|_| {}));
-    must("a later snapshot is attempted", || attempts.load(Ordering::Relaxed) > 20).await;
-}
-
 #[tokio::test]
 async fn a_snapshot_result_is_reported_even_if_the_transport_stops() {
     let (port, dir) = (free_port(), tempfile::tempdir().expect("a temporary directory"));
@@ -479,7 +460,7 @@ async fn a_snapshot_result_is_reported_even_if_the_transport_stops() {
     let reported = Arc::new(AtomicBool::new(false));
     let report = reported.clone();
     // Nothing accepts connections on the port, so the sender waits until the transport stops.
-    network.send_snapshot(message, key, Box::new(move |done| report.store(!done, Ordering::Release)));
+    network.send_snapshot(message, key, false, Box::new(move |done| report.store(!done, Ordering::Release)));
     network.stop();
-    must("the failure is told", || reported.load(Ordering::Acquire)).await;
+    must("the failure is reported", || reported.load(Ordering::Acquire)).await;
 }

@@ -9,9 +9,9 @@
 //!
 //! A peer deletes only entries that it has applied, and that the log and the engine have synced. Within that bound, it compacts
 //! when the log reaches `raft.log-entries-max` or `raft.log-bytes-max`, when it hibernates, and when a large log is no longer
-//! needed. A leader keeps the entries that a reachable follower lacks, until the log reaches the size limit or four times the
-//! entry limit. The store can also request a compaction, so that deleted data leaves the disk, or to keep all its logs within
-//! [one budget](crate::store::log_budget).
+//! needed. A leader keeps the entries that a follower lacks for as long as that follower responds and advances, unless it
+//! waits for a snapshot ([`super::lag`]). The store can also request a compaction, so that deleted data leaves the disk, or to keep
+//! all its logs within [one budget](crate::store::log_budget).
 //!
 //! # Why this is safe
 //!
@@ -24,8 +24,8 @@
 //! to 9,000. If that follower is unreachable, it compacts up to 11,000, and the follower later gets a snapshot.
 
 use base::MonoTime;
-use raft::ProgressState;
 
+use super::lag::Keep;
 use super::{Effects, Peer};
 use crate::log::RaftWrite;
 
@@ -33,9 +33,6 @@ use crate::log::RaftWrite;
 const UNAPPLIED_MAX: u64 = 64 << 20;
 /// The same under [`MemoryPressure::High`].
 const UNAPPLIED_UNDER_PRESSURE_MAX: u64 = 1 << 20;
-/// The factor by which a log may exceed its limits while a follower catches up from a snapshot. Compacting past the snapshot
-/// would make the follower need another one immediately.
-const CATCH_UP_LOG_FACTOR: u64 = 4;
 /// A hibernated region compacts its log if it has at least this many entries.
 const HIBERNATED_ENTRIES_MAX: u64 = 64;
 /// A log of this size drops the entries that no replica needs. Otherwise the logs of many regions, each below its limits, can
@@ -104,9 +101,20 @@ impl Peer {
 
     pub(super) fn on_limit_log(&mut self, now: MonoTime, share: LogSize, fx: &mut Effects) {
         self.on_trim_log(now, fx);
-        if self.is_leader() && (self.compaction.log_bytes > share.bytes || self.log_entries() > share.entries) {
-            self.compact(self.matched_by_all(now), fx);
+        if self.is_leader() && self.exceeds(share) {
+            self.compact(self.unneeded_index(now, Keep::Present), fx);
         }
+    }
+
+    pub(super) fn on_cut_log(&mut self, now: MonoTime, share: LogSize, fx: &mut Effects) {
+        self.on_limit_log(now, LogSize::default(), fx);
+        if self.is_leader() && self.exceeds(share) {
+            self.compact(self.unneeded_index(now, Keep::Served), fx);
+        }
+    }
+
+    fn exceeds(&self, share: LogSize) -> bool {
+        self.compaction.log_bytes > share.bytes || self.log_entries() > share.entries
     }
 
     pub(super) fn on_discard_log(&mut self, fx: &mut Effects) {
@@ -117,40 +125,11 @@ impl Peer {
         let (tick, index) = self.compaction.next_trim;
         if self.is_leader() {
             // Unreachable followers count too, so that a restart does not cost them a snapshot.
-            let awaited = self.node.raft.prs().iter().filter(|(id, _)| !self.is_given_up(now, **id));
-            let matched = awaited.map(|(_, progress)| progress.matched).min();
-            self.compact(matched.unwrap_or(0), fx);
+            self.compact(self.unneeded_index(now, Keep::All), fx);
         } else if self.ticks >= tick {
             self.compaction.next_trim = (self.ticks + FOLLOWER_TRIM_TICKS, self.applied.index);
             self.compact(index, fx);
         }
-    }
-
-    /// Returns true if a follower is absent, and will need a snapshot whatever the log keeps.
-    fn is_given_up(&self, now: MonoTime, follower: u64) -> bool {
-        let (matched, truncated) = (self.matched(follower), self.node.store().truncated());
-        // A follower that has never responded to this leader may have any entry of an earlier term.
-        let lacks_truncated = matched < truncated.index && (matched > 0 || truncated.term == self.term());
-        lacks_truncated && self.silence(now, follower) >= self.config.election_timeout()
-    }
-
-    /// Returns the highest index that every reachable follower has.
-    pub(super) fn matched_by_all(&self, now: MonoTime) -> u64 {
-        let last = self.last_index();
-        // The crate clears `recent_active` at each quorum check, so use our own contact times.
-        let timeout = self.config.election_timeout();
-        let is_reachable = |id| {
-            self.remotes
-                .last_contact
-                .get(id)
-                .is_some_and(|contact| now.since(*contact) < timeout)
-        };
-        let progress = self.node.raft.prs().iter().filter(|(id, _)| is_reachable(*id));
-        let matched = progress.map(|(_, progress)| match progress.state {
-            ProgressState::Snapshot => progress.matched.max(progress.pending_snapshot),
-            _ => progress.matched,
-        });
-        matched.min().unwrap_or(last)
     }
 
     /// Returns the number of applied entries in the log.
@@ -166,29 +145,12 @@ impl Peer {
         if !self.needs_compaction() {
             return;
         }
-        let (entries_max, bytes_max) = (self.config.log_entries_max, self.config.log_bytes_max.0);
-        let times = if self.has_follower_catching_up(now) {
-            CATCH_UP_LOG_FACTOR
-        } else {
-            1
-        };
-        let forced = self.log_entries() >= times * 4 * entries_max || self.compaction.log_bytes >= times * bytes_max;
-        let to = if self.is_leader() && !forced {
-            self.matched_by_all(now)
+        let to = if self.is_leader() {
+            self.unneeded_index(now, Keep::Present)
         } else {
             self.applied.index
         };
         self.compact(to, fx);
-    }
-
-    /// Returns true if a reachable follower was sent a snapshot and has not caught up with the later entries.
-    fn has_follower_catching_up(&mut self, now: MonoTime) -> bool {
-        let (leads, all, durable) = (self.is_leader(), self.node.raft.prs(), self.compaction.durable_index);
-        self.snapshots
-            .catching_up
-            .retain(|id| leads && all.get(*id).is_some_and(|progress| progress.matched < durable));
-        let is_reachable = |id: &u64| self.silence(now, *id) < self.config.election_timeout();
-        self.snapshots.catching_up.iter().any(is_reachable)
     }
 
     /// Compacts the log of a hibernated peer if every replica has all of it. Each remaining entry would use memory for as long as
@@ -233,6 +195,15 @@ impl Peer {
         self.node.store().cached_bytes() > bytes_max && self.applied.index < self.committed_index()
     }
 
+    /// Returns true if a replay must pause, so that [`Peer::is_apply_backlog_full`] drops none of its entries.
+    pub(super) fn is_backlogged(&self) -> bool {
+        let bytes_max = match self.compaction.pressure {
+            MemoryPressure::None => UNAPPLIED_MAX / 2,
+            MemoryPressure::Low | MemoryPressure::High => UNAPPLIED_UNDER_PRESSURE_MAX,
+        };
+        self.node.store().cached_bytes() > bytes_max && self.is_behind()
+    }
+
     /// Returns the last entry that neither the applier nor a pending log write needs.
     fn applied_and_synced(&self) -> u64 {
         self.applied.index.min(self.synced_index())
@@ -242,7 +213,7 @@ impl Peer {
     pub(super) fn evict(&mut self, now: MonoTime) {
         let applied = self.applied_and_synced();
         let keep_from = if self.is_leader() && self.compaction.pressure == MemoryPressure::None {
-            self.matched_by_all(now) + 1
+            self.unneeded_index(now, Keep::Present) + 1
         } else {
             u64::MAX
         };

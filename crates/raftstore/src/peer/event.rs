@@ -8,7 +8,7 @@ use engine::kv::{Context, Error, Modify, Reply, SnapshotRef};
 use proto::metapb;
 use raft::eraftpb::Entry;
 
-use super::{LogSize, Report, SplitWanted};
+use super::{Lag, LogSize, Plan, Report, SplitWanted};
 use crate::RaftMessage;
 use crate::apply::{Applied, ApplyTask};
 use crate::command::ConfOne;
@@ -131,6 +131,12 @@ pub enum Event {
     },
     /// The result of [`ApplyTask::Generate`], or `None` if it failed.
     Generated(Option<Generated>),
+    /// The store's answer to the [`Lag`] with this ticket.
+    Plan {
+        to: PeerId,
+        ticket: u64,
+        plan: Plan,
+    },
     /// Send a snapshot to a follower from which entries are withheld. Its store decides whether that would free space.
     OfferSnapshot {
         to: PeerId,
@@ -154,6 +160,8 @@ pub enum Event {
     TrimLog,
     /// As `TrimLog`, but a log that is still larger than this keeps no entries for absent followers.
     LimitLog(LogSize),
+    /// As `LimitLog` with no share. A log that is still larger than this also keeps none for followers that wait for their turn.
+    CutLog(LogSize),
     /// As `TrimLog`, but a leader keeps no entries for its followers, because its disk or its budget is full.
     DiscardLog,
 }
@@ -241,6 +249,10 @@ pub struct Effects {
     pub admin_results: Vec<(AdminReply, Result<(), AdminError>)>,
     pub serve: Vec<ServeRead>,
     pub fetch: Vec<Fetch>,
+    /// All lagging followers, if they have changed.
+    pub lags: Option<Vec<Lag>>,
+    /// The size of the entries that this peer has appended as the leader.
+    pub appended_bytes: u64,
     /// A new delegate for readers on other threads. `Some(None)` withdraws the current one.
     pub publish: Option<Option<Delegate>>,
     pub report: Option<Report>,

@@ -164,13 +164,13 @@ impl Peer {
         match event {
             Event::Tick | Event::BusyTick | Event::HibernatedTick | Event::Turn | Event::Report | Event::Durable { .. } => false,
             Event::StoreUnreachable(_) | Event::StoreReachable(_) | Event::Wanted => false,
-            Event::TrimLog | Event::LimitLog(_) | Event::DiscardLog => false,
+            Event::TrimLog | Event::LimitLog(_) | Event::CutLog(_) | Event::DiscardLog => false,
             // A write that only orders messages can complete after the peer has settled.
             Event::Persisted { .. } => !self.writes.pending.is_empty(),
             Event::Measured(measured) => measured.as_ref().is_some_and(|measured| !measured.cuts.is_empty()),
             Event::Shrunk { .. } => false,
             Event::Raft(message) if message.hibernate.is_some() => false,
-            Event::Raft(message) if message.asks_membership => self.is_leader(),
+            Event::Raft(message) if message.asks_membership => self.is_leader() || self.is_from_former_leader(message),
             Event::Raft(message) if self.is_leader() && message::is_follower_response(message) => {
                 !self.is_ticking() && message.from.is_some_and(|from| self.remotes.is_unreachable(&from))
             }
@@ -191,6 +191,11 @@ impl Peer {
             | Event::TransferLeader { .. } => self.is_leader() || !self.is_hibernating(),
             _ => true,
         }
+    }
+
+    /// A leader sends no membership query. One that has restarted in quarantine sends nothing else.
+    fn is_from_former_leader(&self, query: &RaftMessage) -> bool {
+        query.from.is_some_and(|from| from.id == self.node.raft.leader_id)
     }
 
     fn before_pre_vote(&mut self, now: MonoTime, request: &RaftMessage, fx: &mut Effects) {
@@ -237,6 +242,7 @@ impl Peer {
         self.stop_ticks(now, State::Hibernating { is_partial }, fx);
         fx.activity = Some(Activity::Hibernating);
         self.hibernation.failures = 0;
+        self.reset_lag_marks();
         // An absent follower's entries are read from the log when it returns.
         self.node.mut_store().evict(self.applied.index, u64::MAX, 0);
         self.drop_generated();

@@ -84,8 +84,8 @@ pub struct LogCache {
     /// The first indexes of the fetches in flight. The crate repeats its request at each proposal and each follower response.
     fetching: BTreeSet<u64>,
     snapshot: Option<Snapshot>,
-    /// The followers that get no snapshot for now, because the previous ones have failed.
-    pub(crate) paused_receivers: BTreeSet<u64>,
+    /// The followers whose turn it is to get a snapshot.
+    pub(crate) receivers: BTreeSet<u64>,
     wanted: RefCell<Wanted>,
 }
 
@@ -133,7 +133,7 @@ impl LogCache {
             fetched_bytes: 0,
             fetching: BTreeSet::new(),
             snapshot: None,
-            paused_receivers: BTreeSet::new(),
+            receivers: BTreeSet::new(),
             wanted: RefCell::default(),
         }
     }
@@ -256,11 +256,14 @@ impl LogCache {
         }
     }
 
-    /// Takes the crate's requests, except for fetches that are already in flight.
+    /// Takes the crate's requests. It repeats those that are not met.
     pub(crate) fn take_wanted(&mut self) -> Wanted {
-        let mut wanted = self.wanted.take();
-        wanted.fetches.retain(|fetch| self.fetching.insert(fetch.low));
-        wanted
+        self.wanted.take()
+    }
+
+    /// Returns false if a fetch from `low` is already in flight.
+    pub(crate) fn begin_fetch(&mut self, low: u64) -> bool {
+        self.fetching.insert(low)
     }
 
     /// Stores the result of a [`Fetch`] that started at `low`. The crate then repeats its request immediately.
@@ -355,7 +358,7 @@ impl raft::Storage for LogCache {
     }
 
     fn snapshot(&self, request_index: u64, to: u64) -> raft::Result<Snapshot> {
-        if self.paused_receivers.contains(&to) {
+        if !self.receivers.contains(&to) {
             return Err(Error::Store(StorageError::SnapshotTemporarilyUnavailable));
         }
         let fresh = |s: &&Snapshot| s.get_metadata().index >= request_index.max(self.truncated.index);

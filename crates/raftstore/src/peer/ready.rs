@@ -113,7 +113,9 @@ impl Peer {
         }
         let entries = ready.take_entries();
         if !entries.is_empty() {
-            self.compaction.log_bytes += entries.iter().map(entry_bytes).sum::<u64>();
+            let bytes: u64 = entries.iter().map(entry_bytes).sum();
+            self.compaction.log_bytes += bytes;
+            fx.appended_bytes += if self.is_leader() { bytes } else { 0 };
             self.node.mut_store().append(&entries);
             write.entries = entries;
             write.sync = true;
@@ -192,6 +194,7 @@ impl Peer {
             // Track the empty entry that starts the term. When it commits, the lease counts from now.
             self.track_proposal(now, Vec::new(), None);
             self.remotes.assume_contact(now, &self.region);
+            self.reset_lag_marks();
             self.reporting.reset_backoff();
             self.report(now, fx);
         } else {
@@ -394,7 +397,12 @@ impl Peer {
 
     fn collect_wanted(&mut self, fx: &mut Effects) {
         let requests = self.node.mut_store().take_wanted();
-        fx.fetch.extend(requests.fetches);
+        // After an acknowledgement the crate asks twice, and only the context of its last request fills the follower's window.
+        for fetch in requests.fetches.into_iter().rev() {
+            if self.is_fetch_due(&fetch) && self.node.mut_store().begin_fetch(fetch.low) {
+                fx.fetch.push(fetch);
+            }
+        }
         let is_possible = |index: u64| index.max(self.node.store().truncated().index) <= self.snapshot_index_max();
         let is_wanted = requests.snapshot.is_some_and(is_possible);
         if is_wanted && !self.snapshots.is_generating && self.is_leader() && self.is_initialized() {
@@ -408,6 +416,9 @@ impl Peer {
         let Some(peer) = self.remotes.find(&self.region, message.to) else {
             return;
         };
+        if self.is_repeated_probe(&message) {
+            return;
+        }
         if message.msg_type == MessageType::MsgReadIndexResp {
             Reads::unnumber(&mut message.entries[0].data);
         }
@@ -417,6 +428,7 @@ impl Peer {
         let mut wire = crate::message::to_wire(message);
         wire.session_id = session_id.unwrap_or(0);
         wire.sync_ticks = sync_ticks;
+        wire.is_backlogged = crate::message::is_follower_response(&wire) && self.is_backlogged();
         wire.region_id = self.region.id;
         wire.from = Some(self.me);
         wire.to = Some(peer);
@@ -432,14 +444,9 @@ impl Peer {
             index: meta.index,
             term: meta.term,
         };
-        if let Some(generated) = self
-            .snapshots
-            .generated
-            .as_ref()
-            .filter(|generated| generated.key.position == position)
-        {
-            meta.region = Some(generated.region.clone());
-            self.snapshots.catching_up.insert(peer.id);
+        let generated = self.snapshots.generated.as_ref();
+        meta.region = generated.filter(|it| it.key.position == position).map(|it| it.region.clone());
+        if meta.region.is_some() && self.begin_sending(peer.id, position.index) {
             self.on_rebuild_started(peer.id);
             return snapshots.push(wire);
         }

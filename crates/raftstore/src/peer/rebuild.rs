@@ -197,7 +197,7 @@ impl Peer {
             && !after.peers.iter().any(is_good)
     }
 
-    fn can_serve_rebuild(&self) -> bool {
+    pub(super) fn can_serve_rebuild(&self) -> bool {
         self.is_leader() && !self.needs_rebuild() && self.merge.prepared.is_none()
     }
 
@@ -262,7 +262,7 @@ impl Peer {
         self.node.raft.prs().get(peer).map_or(0, |progress| progress.matched)
     }
 
-    fn election_ticks(&self) -> u64 {
+    pub(super) fn election_ticks(&self) -> u64 {
         u64::from(self.config.election_ticks)
     }
 }

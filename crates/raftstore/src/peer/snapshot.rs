@@ -1,21 +1,18 @@
-//! Raft snapshots: a follower admits the one it receives, and a leader generates one for a follower that needs it.
+//! Raft snapshots: a follower admits the one it receives, and a leader generates one for a follower whose turn it is
+//! ([`super::lag`]).
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use base::{MonoTime, PeerId};
 use bytes::Bytes;
 use proto::metapb;
 use raft::{INVALID_INDEX, ProgressState, eraftpb};
 
+use super::lag::UNSENT_ELECTIONS;
 use super::{Effects, Peer, Transition};
 use crate::log::LogPosition;
 use crate::snapshot::Generated;
 use crate::{RaftMessage, region};
-
-/// A generated snapshot is dropped if it has not been sent within this many election timeouts.
-const UNSENT_ELECTIONS: u64 = 3;
-/// The longest pause after a failed snapshot, in election timeouts. The region may come to need that follower meanwhile.
-const BACKOFF_ELECTIONS_MAX: u64 = 4;
 
 #[derive(Default)]
 pub(super) struct Snapshots {
@@ -28,19 +25,8 @@ pub(super) struct Snapshots {
     pub generated: Option<Generated>,
     /// The tick at which `generated` became ready.
     generated_tick: u64,
-    /// Followers that were sent a snapshot and have not caught up yet.
-    pub catching_up: BTreeSet<u64>,
     /// The tick at which the offer to each follower expires, unless its snapshot has left by then.
     offers: BTreeMap<u64, u64>,
-    /// For each follower whose last snapshot has failed.
-    backoffs: BTreeMap<u64, Backoff>,
-}
-
-/// The first failure is retried at once. The pause then doubles with each one.
-#[derive(Default)]
-struct Backoff {
-    until_tick: u64,
-    next_ticks: u64,
 }
 
 /// A received snapshot that has not been passed to the applier yet.
@@ -116,8 +102,7 @@ impl Peer {
 
     /// Sends a lagging follower a snapshot, although the log may still have the entries that it lacks.
     pub(super) fn on_offer_snapshot(&mut self, to: PeerId) {
-        let is_paused = self.node.store().paused_receivers.contains(&to.0);
-        if !self.is_leader() || self.needs_rebuild() || self.merge.prepared.is_some() || is_paused {
+        if !self.can_serve_rebuild() {
             return;
         }
         let (applied, expiry_tick) = (self.applied.index, self.ticks + self.unsent_ticks_max());
@@ -126,7 +111,6 @@ impl Peer {
         };
         let is_requested = progress.state == ProgressState::Snapshot || progress.pending_request_snapshot != INVALID_INDEX;
         if progress.matched < applied && !is_requested {
-            // Raft acts on this at the follower's next heartbeat response.
             progress.pending_request_snapshot = applied;
             self.snapshots.offers.insert(to.0, expiry_tick);
         }
@@ -148,15 +132,12 @@ impl Peer {
         meta.set_conf_state(region::conf_state(&generated.region));
         self.node.mut_store().put_snapshot(snapshot);
         (self.snapshots.generated, self.snapshots.generated_tick) = (Some(generated), self.ticks);
-        // Raft retries for the other waiting followers at their next heartbeat response.
-        for learner in self.new_learners() {
-            self.node.raft.send_append(learner);
-        }
+        self.send_generated();
     }
 
     /// Sends the heartbeat that creates a new learner's peer. A move holds one of PD's few slots, so no step of it waits for a tick.
     pub(super) fn maybe_contact_new_learners(&mut self) {
-        if !self.new_learners().is_empty() {
+        if self.has_new_learner() {
             self.node.ping();
         }
     }
@@ -170,13 +151,12 @@ impl Peer {
         }
     }
 
-    /// Returns the learners that have acknowledged nothing to this leader, and that any snapshot would serve.
-    fn new_learners(&self) -> Vec<u64> {
+    /// Returns true if a learner has acknowledged nothing to this leader.
+    fn has_new_learner(&self) -> bool {
         let followers = self.node.raft.prs();
         let is_new = |progress: &raft::Progress| progress.matched == 0 && progress.pending_request_snapshot == INVALID_INDEX;
-        let ids = self.region.peers.iter().map(|peer| peer.id);
-        ids.filter(|id| self.is_leader() && followers.conf().learners().contains(id) && followers.get(*id).is_some_and(is_new))
-            .collect()
+        let mut learners = followers.conf().learners().iter();
+        learners.any(|id| followers.get(*id).is_some_and(is_new))
     }
 
     /// Drops the generated snapshot. Raft requests a new one when it needs it.
@@ -191,8 +171,8 @@ impl Peer {
         if ok || !is_offer {
             let to_store = self.store_of(to.0);
             fx.transitions.push(Transition::SnapshotSent { to_store, ok });
-            self.update_backoff(to.0, ok);
         }
+        self.end_sending(to.0, ok, !is_offer);
         let status = if ok {
             raft::SnapshotStatus::Finish
         } else {
@@ -200,15 +180,14 @@ impl Peer {
         };
         self.node.report_snapshot(to.0, status);
         self.on_rebuild_sent(to.0, ok);
-        self.drop_generated();
+        if self.node.store().receivers.is_empty() {
+            self.drop_generated();
+        }
     }
 
     /// Drops a snapshot that was not sent in time, for example because its receiver is down. It pins data in the engine.
-    /// Also ends the offers and the pauses that have expired.
+    /// Also ends the offers that have expired.
     pub(super) fn tick_generated(&mut self) {
-        if !self.snapshots.backoffs.is_empty() {
-            self.update_paused_receivers();
-        }
         if self.snapshots.generated.is_some() && self.ticks >= self.snapshots.generated_tick + self.unsent_ticks_max() {
             self.drop_generated();
         }
@@ -219,26 +198,6 @@ impl Peer {
                 progress.pending_request_snapshot = INVALID_INDEX;
             }
         }
-    }
-
-    fn update_backoff(&mut self, follower: u64, has_succeeded: bool) {
-        if has_succeeded {
-            self.snapshots.backoffs.remove(&follower);
-        } else {
-            let ticks_max = BACKOFF_ELECTIONS_MAX * u64::from(self.config.election_ticks);
-            let backoff = self.snapshots.backoffs.entry(follower).or_default();
-            backoff.until_tick = self.ticks + backoff.next_ticks;
-            backoff.next_ticks = (2 * backoff.next_ticks).clamp(1, ticks_max);
-        }
-        self.update_paused_receivers();
-    }
-
-    fn update_paused_receivers(&mut self) {
-        let (leads, followers, ticks) = (self.is_leader(), self.node.raft.prs(), self.ticks);
-        let backoffs = &mut self.snapshots.backoffs;
-        backoffs.retain(|follower, _| leads && followers.get(*follower).is_some());
-        let paused = backoffs.iter().filter(|(_, backoff)| ticks < backoff.until_tick);
-        self.node.mut_store().paused_receivers = paused.map(|(follower, _)| *follower).collect();
     }
 
     fn unsent_ticks_max(&self) -> u64 {

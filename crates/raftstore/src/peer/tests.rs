@@ -4,6 +4,7 @@ mod ahead;
 mod commit;
 mod fork;
 mod hibernate;
+mod lag;
 mod memory;
 mod merge;
 mod moves;
@@ -146,6 +147,26 @@ fn settle(peer: &mut Peer, now: MonoTime, mut fx: Effects) -> Effects {
         }
         fx = peer.step(now, events);
     }
+}
+
+/// Returns the events with which the store would give a turn to each ready follower in `fx`.
+fn turns(fx: &Effects) -> Vec<Event> {
+    let turn = |lag: &Lag| Event::Plan {
+        to: lag.peer,
+        ticket: lag.ticket,
+        plan: lag.log_bytes.map_or(Plan::Snapshot, |_| Plan::Replay { messages: 2 }),
+    };
+    fx.lags.iter().flatten().filter(|lag| lag.is_ready).map(turn).collect()
+}
+
+/// Returns the result of [`ApplyTask::Generate`].
+fn generated(peer: &Peer) -> Event {
+    let (region, position) = (RegionId(1), peer.applied());
+    Event::Generated(Some(Generated {
+        key: crate::snapshot::Key { region, position },
+        region: (**peer.region()).clone(),
+        data: Arc::new(()),
+    }))
 }
 
 fn lead_alone() -> Peer {

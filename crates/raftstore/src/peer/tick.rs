@@ -43,6 +43,7 @@ impl Peer {
         self.tick_proposals(now, fx);
         if std::mem::take(&mut self.quiet.owes_maintenance) || self.ticks.is_multiple_of(MAINTENANCE_TICKS) {
             self.maybe_scan(fx);
+            self.tick_lags();
             self.maybe_compact(now, fx);
             self.evict(now);
         }

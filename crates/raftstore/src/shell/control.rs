@@ -93,6 +93,7 @@ fn remove_peer(shared: &Shared, region: RegionId) -> Option<Peer> {
         applier.waiting.into_iter().chain(tasks).for_each(fail_task);
     }
     shared.forget_activity(region);
+    shared.on_lags(region, &[]);
     shared.publish(region, None);
     shared.applied.remove(region);
     shared.unsynced.remove(region);
@@ -131,6 +132,7 @@ impl Shared {
         crate::metrics::SILENT.set(unreachable as i64);
         // The peers of a session that has just ended need this tick.
         self.tick_awake_peers(now);
+        self.tick_catch_up(now);
         self.stall.on_tick(HUNG_ELECTIONS * election_ticks);
         if stuck_ticks <= election_ticks {
             self.send(beat.send);
@@ -149,6 +151,7 @@ impl Shared {
             }
         }
         if number.is_multiple_of(HIBERNATED_PASS_TICKS) {
+            metrics::ENTRY_CACHE.set(self.memory.cached_bytes() as i64);
             crate::metrics::HIBERNATING.set(self.count_hibernating() as i64);
             self.maybe_yield_leaderships(number / HIBERNATED_PASS_TICKS);
             // Spread the events over time, so that PD does not receive thousands of reports at once.

@@ -84,8 +84,12 @@ impl EntryMemory {
         }
     }
 
+    pub fn cached_bytes(&self) -> u64 {
+        self.cached.load(Ordering::Relaxed)
+    }
+
     pub fn pressure(&self) -> MemoryPressure {
-        match self.cached.load(Ordering::Relaxed) {
+        match self.cached_bytes() {
             bytes if bytes >= self.budget / 4 => MemoryPressure::High,
             bytes if bytes >= self.budget / 8 => MemoryPressure::Low,
             _ => MemoryPressure::None,

@@ -92,6 +92,10 @@ fn execute(shared: &Shared, peer: &mut Peer, mut fx: Effects, batch: &mut Batch)
     for message in fx.send_snapshot.drain(..) {
         send_snapshot(shared, region, message);
     }
+    if let Some(lags) = fx.lags.take() {
+        shared.on_lags(region, &lags);
+    }
+    shared.on_appended(peer.region(), fx.appended_bytes);
     if let Some(changed) = fx.region_changed.take() {
         shared.registry.on_peer_updated(&changed);
         shared.wakes.lock().push(region);
@@ -145,5 +149,6 @@ fn send_snapshot(shared: &Shared, region: RegionId, mut message: RaftMessage) {
         // The region may have been destroyed.
         let _gone = peers.send(region, Event::SnapshotSent { to, ok });
     });
-    shared.transport.send_snapshot(message, key, done);
+    let is_balancing = shared.is_balancing(region, to);
+    shared.transport.send_snapshot(message, key, is_balancing, done);
 }

@@ -60,7 +60,7 @@ impl Transport for Link {
         }
     }
 
-    fn send_snapshot(&self, message: RaftMessage, key: crate::snapshot::Key, done: Box<dyn FnOnce(bool) + Send>) {
+    fn send_snapshot(&self, message: RaftMessage, key: crate::snapshot::Key, _: bool, done: Box<dyn FnOnce(bool) + Send>) {
         let source = self.net.stores.read().get(&self.from).cloned();
         let target = self.open(message.to.as_ref().map_or(0, |to| to.store_id));
         base::thread::spawn("snap-test", move || {
@@ -76,6 +76,8 @@ impl Transport for Link {
             done(carry().is_some());
         });
     }
+
+    fn cancel_snapshots(&self, _: StoreId) {}
 }
 
 struct Quiet;

@@ -10,9 +10,9 @@ pub trait Transport: Send + Sync {
     fn send(&self, messages: Vec<RaftMessage>);
 
     /// Streams a Raft snapshot: first `message`, then the parts from [`snapshot::Snapshots`]. Calls `done` once, with whether the
-    /// receiver has the complete snapshot.
-    fn send_snapshot(&self, message: RaftMessage, key: snapshot::Key, done: Box<dyn FnOnce(bool) + Send>);
+    /// receiver has the complete snapshot. One that `is_balancing` yields its bandwidth to the others.
+    fn send_snapshot(&self, message: RaftMessage, key: snapshot::Key, is_balancing: bool, done: Box<dyn FnOnce(bool) + Send>);
 
-    /// Hints that the connection to `store` has failed or recovered. The default does nothing.
-    fn forget(&self, _store: StoreId) {}
+    /// Ends the transfers of Raft snapshots to `store` as failed.
+    fn cancel_snapshots(&self, store: StoreId);
 }

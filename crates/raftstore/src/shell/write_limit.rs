@@ -40,8 +40,8 @@ impl WriteLimits {
         let limits = liveness.write_limits();
         let is_any_sick = limits.keys().any(|store| liveness.is_sick_neighbour(*store));
         self.is_any_sick.store(is_any_sick, Ordering::Relaxed);
-        if *limits != *self.by_store.read() {
-            self.by_store.write().clone_from(limits);
+        if limits != *self.by_store.read() {
+            self.by_store.write().clone_from(&limits);
             self.is_any.store(!limits.is_empty(), Ordering::Relaxed);
             metrics::LIMITING_STORES.set(limits.len() as i64);
         }
@@ -58,7 +58,7 @@ impl WriteLimits {
         } else {
             info!(
                 ?stores,
-                "limiting writes, because the flushes or compactions of these stores are behind"
+                "limiting writes, because these stores are behind with their flushes, compactions or replicas"
             );
         }
         *logged = stores;

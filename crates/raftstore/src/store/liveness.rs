@@ -23,6 +23,7 @@ use proto::metapb::Peer;
 
 pub use self::disks::admit_snapshot;
 use self::links::Link;
+use super::catch_up::ReceiverState;
 use crate::RaftMessage;
 use crate::config::{Config, DOWN_ELECTIONS};
 use crate::session::Sessions;
@@ -72,6 +73,8 @@ pub struct StoreLiveness {
     offers: disks::Offers,
     /// The bytes per second that this store's leaders may write to each store that has a limit, including this one.
     write_limits: BTreeMap<StoreId, u64>,
+    /// Further limits, with which lagging stores catch up.
+    catch_up_limits: BTreeMap<StoreId, u64>,
     /// The limit in this store's heartbeats.
     announced_limit: Option<u64>,
     waits_for_followers: bool,
@@ -99,6 +102,7 @@ impl StoreLiveness {
             quarantined: BTreeMap::new(),
             offers: disks::Offers::default(),
             write_limits: BTreeMap::new(),
+            catch_up_limits: BTreeMap::new(),
             announced_limit: None,
             waits_for_followers: config.wait_for_slow_followers,
             sessions: None,
@@ -142,9 +146,33 @@ impl StoreLiveness {
         self.announced_limit = limit.and_then(|limit| limit.remote);
     }
 
+    pub fn set_catch_up_limits(&mut self, limits: BTreeMap<StoreId, u64>) {
+        self.catch_up_limits = limits;
+    }
+
     /// Returns the bytes per second that this store's leaders may write to each store that has a limit.
-    pub fn write_limits(&self) -> &BTreeMap<StoreId, u64> {
-        &self.write_limits
+    pub fn write_limits(&self) -> BTreeMap<StoreId, u64> {
+        let mut limits = self.write_limits.clone();
+        for (store, limit) in &self.catch_up_limits {
+            let lowest = limits.entry(*store).or_insert(*limit);
+            *lowest = (*lowest).min(*limit);
+        }
+        limits
+    }
+
+    pub fn receiver_state(&self, store: StoreId) -> ReceiverState {
+        if self.is_unreachable(store) {
+            ReceiverState::Stalled
+        } else if self.space(store) != DiskSpace::Enough {
+            // A write that waits for space looks like one that hangs.
+            ReceiverState::LacksSpace
+        } else if self.is_hung(store) {
+            ReceiverState::Stalled
+        } else if self.slow.contains(&store) {
+            ReceiverState::Slow
+        } else {
+            ReceiverState::Healthy
+        }
     }
 
     /// Returns the number of other stores that share a region with this one.

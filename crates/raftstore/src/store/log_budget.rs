@@ -13,7 +13,7 @@
 //! |---|---|
 //! | Half of it | The entries that no follower needs, in the regions that hold the oldest files |
 //! | Three quarters, or the disk is about to reject writes | The same in all regions. Large logs also give up absent followers |
-//! | All of it | All logs give up absent followers |
+//! | All of it | All logs give up absent followers. Large logs also give up those that wait for [their turn](super::catch_up) |
 //! | All of it, at three purges in a row | Everything that is applied, also if a slow follower needs it |
 //!
 //! Giving up a follower costs one snapshot however long its log was, so small logs keep their entries longest. Every step is safe,
@@ -121,20 +121,17 @@ impl LogBudget {
         }
         self.purges_paused_until = MonoTime::default();
         let share = |total: u64| total / 4 / logs.len().max(1) as u64;
-        let share = match quarters {
-            2 if !is_cramped => return usage.oldest.iter().map(|region| (*region, Event::TrimLog)).collect(),
-            0..=3 => LogSize {
-                bytes: share(budget.bytes),
-                entries: share(budget.entries),
-            },
-            4.. => LogSize::default(),
+        let share = LogSize {
+            bytes: share(budget.bytes),
+            entries: share(budget.entries),
         };
-        let event = || {
-            if self.is_exhausted() {
-                Event::DiscardLog
-            } else {
-                Event::LimitLog(share)
-            }
+        if quarters == 2 && !is_cramped {
+            return usage.oldest.iter().map(|region| (*region, Event::TrimLog)).collect();
+        }
+        let event = || match quarters {
+            _ if self.is_exhausted() => Event::DiscardLog,
+            0..=3 => Event::LimitLog(share),
+            4.. => Event::CutLog(share),
         };
         logs.iter().map(|(region, _)| (*region, event())).collect()
     }
@@ -178,6 +175,7 @@ mod tests {
         let describe = |(region, event)| match event {
             Event::TrimLog => format!("trim {region}"),
             Event::LimitLog(share) => format!("limit {region} to {}", share.bytes),
+            Event::CutLog(share) => format!("cut {region} to {}", share.bytes),
             _ => format!("discard {region}"),
         };
         Vec::from_iter(budget.check(&log, &usage, allowance).into_iter().map(describe)).join(", ")
@@ -190,11 +188,11 @@ mod tests {
             (799, ""),
             (800, "trim 2"),
             (1200, "limit 1 to 200, limit 2 to 200"),
-            (1600, "limit 1 to 0, limit 2 to 0"),
-            (1600, "limit 1 to 0, limit 2 to 0"),
+            (1600, "cut 1 to 200, cut 2 to 200"),
+            (1600, "cut 1 to 200, cut 2 to 200"),
             (1600, "discard 1, discard 2"),
             (100, ""),
-            (1600, "limit 1 to 0, limit 2 to 0"),
+            (1600, "cut 1 to 200, cut 2 to 200"),
         ] {
             assert_eq!(check(&mut budget, bytes, ROOMY), expected);
         }
@@ -264,7 +262,7 @@ mod tests {
                 ..ROOMY
             };
             assert!(
-                check(&mut LogBudget::default(), bytes, allowance).starts_with("limit"),
+                check(&mut LogBudget::default(), bytes, allowance).contains(" to "),
                 "{allowance:?}"
             );
         }

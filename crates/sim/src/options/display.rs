@@ -74,6 +74,7 @@ impl fmt::Display for Options {
             " lease={:?} log_entries_max={} flush={:?}",
             self.lease, self.log_entries_max, self.flush_interval
         )?;
+        write!(f, " {:?} replay_window={}", self.snapshots, self.replay_window)?;
         write!(f, " log_threshold={:?}", self.log_threshold_bytes)?;
         write!(f, " apply={:?} batch_max={}", self.apply_mean, self.batch_max)?;
         let txn = &self.txn;

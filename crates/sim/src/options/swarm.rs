@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use raftstore::store::pacer::TURNS_MAX;
 
-use super::{Options, Recurring, SPLIT_KEYS, TxnOptions, Workload};
+use super::{Options, Recurring, SPLIT_KEYS, SnapshotOptions, TxnOptions, Workload};
 use crate::disk::DiskOptions;
 use crate::network::NetworkOptions;
 use crate::rng::Rng;
@@ -79,6 +79,7 @@ impl Options {
             Workload::Elastic => Options::swarm_elastic(seed),
             Workload::Combined => Options::swarm_combined(seed),
             Workload::Overload => Options::swarm_overload(seed),
+            Workload::Absence => Options::swarm_absence(seed),
             Workload::Rollback => Options::swarm_rollback(seed),
             Workload::Links => Options::swarm_links(seed),
             Workload::Leases => Options::swarm_leases(seed),
@@ -204,6 +205,32 @@ impl Options {
             batch_max: usize::MAX,
             has_sessions: seed % 2 == 1,
             executes_operators: true,
+            ..Options::quiet()
+        }
+    }
+
+    /// Returns a busy cluster with short logs and slow snapshots, for [`World::absence`](crate::world::World::absence).
+    fn swarm_absence(seed: u64) -> Options {
+        let rng = &mut Rng::stream(seed, "options of absence");
+        let stores = [3, 5, 5][(seed % 3) as usize];
+        Options {
+            stores,
+            replicas: stores,
+            regions: LETTERS.len() as u64,
+            clients: 6,
+            think: millis(rng, 30, 60),
+            reads: 0.1,
+            key_operations: 40,
+            value_bytes: *rng.pick(&[0, 2048]),
+            log_entries_max: *rng.pick(&[8, 8, 30, 10_000]),
+            flush_interval: Duration::from_millis(200),
+            snapshots: SnapshotOptions {
+                slots: rng.between(1, 2) as usize,
+                duration: millis(rng, 1_000, 3_000),
+            },
+            replay_window: *rng.pick(&[1, 64 << 20]),
+            transfers: maybe(rng, 0.3, (3_000, 10_000), (1, 2)),
+            has_sessions: seed % 2 == 1,
             ..Options::quiet()
         }
     }
@@ -359,6 +386,11 @@ impl Options {
             has_sessions: seed % SESSION_CYCLE_SEEDS < SESSION_SEEDS,
             hibernate_after: Duration::from_millis(*rng.pick(&[0, 200, 500, 1000])),
             turns_max: *Rng::stream(seed, "options of pacing").pick(&[1, 3, TURNS_MAX]),
+            snapshots: SnapshotOptions {
+                slots: *Rng::stream(seed, "options of snapshots").pick(&[1, 4]),
+                ..Options::quiet().snapshots
+            },
+            replay_window: *Rng::stream(seed, "options of replays").pick(&[1, 64 << 20, 64 << 20]),
             idle_periods: maybe(rng, 0.4, (1_000, 5_000), (1_000, 3_000)),
             members: *rng.pick(&[1, 3]),
             member_faults: maybe(rng, 0.7, (500, 5_000), (1, 2)),

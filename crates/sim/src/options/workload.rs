@@ -36,6 +36,8 @@ pub enum Workload {
     Combined,
     /// A bulk split, and then store failures while the CPU is too slow for all regions to be awake. Each overload must clear.
     Overload,
+    /// Stores return from a long absence under steady writes, beside slow and hung receivers. Every live follower must catch up.
+    Absence,
     /// Each seed runs `txn`, `all`, `elastic`, `flashback` or `combined`, while consumers check the change feeds of all keys.
     Feeds,
     /// The real Rust client uses `run`, `apply` and TTLs, beside the clients and the faults of a transactional workload.
@@ -71,6 +73,7 @@ impl Workload {
             Workload::Members => "members",
             Workload::Combined => "combined",
             Workload::Overload => "overload",
+            Workload::Absence => "absence",
             Workload::Feeds => "feeds",
             Workload::Apps => "apps",
             Workload::Progress => "progress",
@@ -85,7 +88,7 @@ impl Workload {
     pub fn of_seed(self, seed: u64) -> Workload {
         match self {
             Workload::Elastic => [Workload::Register, Workload::Append, Workload::Bank][(seed % 3) as usize],
-            Workload::Overload | Workload::Rollback | Workload::Leases => Workload::Register,
+            Workload::Overload | Workload::Absence | Workload::Rollback | Workload::Leases => Workload::Register,
             Workload::Feeds => Workload::under_feeds(seed).of_seed(seed),
             Workload::Apps => Workload::under_apps(seed).of_seed(seed),
             Workload::Progress => Workload::under_progress(seed).of_seed(seed),
@@ -112,6 +115,7 @@ impl Workload {
                 | Workload::Elastic
                 | Workload::Members
                 | Workload::Overload
+                | Workload::Absence
                 | Workload::Feeds
                 | Workload::Progress
                 | Workload::Rollback

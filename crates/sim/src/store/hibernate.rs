@@ -30,6 +30,7 @@ impl Store {
             self.post(now, region, Event::OfferSnapshot { to }, out);
         }
         self.maybe_yield_leaderships(now, out);
+        self.tick_catch_up(now, out);
         let interval = self.config.hibernated_tick_interval();
         let needs_tick = |cell: &Cell| cell.is_awake && cell.peer.needs_tick(now);
         let regions: Vec<_> = self

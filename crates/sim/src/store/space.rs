@@ -27,8 +27,10 @@ impl Store {
         };
         let usage = self.data.log.purge().expect("memory reads").unwrap_or_default();
         for (region, event) in self.log_budget.check(&*self.data.log, &usage, allowance) {
-            self.counts
-                .add_many("log_limited_by_budget", u64::from(matches!(event, Event::LimitLog(_))));
+            self.counts.add_many(
+                "log_limited_by_budget",
+                u64::from(matches!(event, Event::LimitLog(_) | Event::CutLog(_))),
+            );
             self.post(now, region, event, out);
         }
     }

@@ -32,7 +32,7 @@ fn plan(workload: Workload, seeds: u64) -> Plan {
 
 fn must_be_deterministic(workload: Workload) {
     let seeds = match workload {
-        Workload::Overload => 1,
+        Workload::Overload | Workload::Absence => 1,
         Workload::Combined | Workload::Progress | Workload::Links | Workload::Rollback => 4,
         Workload::Flashback => 10,
         Workload::Feeds => 7,

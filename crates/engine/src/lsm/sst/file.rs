@@ -88,9 +88,13 @@ impl Shared {
         self.blocks.clear();
     }
 
-    #[cfg(test)]
+    /// Excludes the pinned blocks.
     pub fn cached_bytes(&self) -> u64 {
         self.blocks.weight()
+    }
+
+    pub fn pinned_bytes(&self) -> u64 {
+        self.pinned_bytes.load(Ordering::Relaxed)
     }
 
     /// Returns the files to delete, with their keys and sizes.

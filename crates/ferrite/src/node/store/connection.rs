@@ -5,7 +5,6 @@ use std::sync::{Arc, OnceLock};
 use kv_server::pd_client::{self, PdEventHandler, PdLink, StorePd, deadline};
 use kv_server::tasks::operators::{RunningStore, RunningStoreCell, on_pd_event};
 use kv_server::tasks::split::Splitter;
-use kv_server::transport::Network;
 use raftstore::shell::RaftStore;
 use storage::txn::Txn;
 use tls::Dialer;
@@ -54,11 +53,10 @@ impl PdConnection {
     }
 
     /// Starts to execute PD's requests.
-    pub fn attach(&self, raft: &RaftStore, txn: &Arc<Txn>, network: &Network) -> RunningStore {
+    pub fn attach(&self, raft: &RaftStore, txn: &Arc<Txn>) -> RunningStore {
         let running = RunningStore {
             raft: raft.clone(),
             txn: txn.clone(),
-            network: network.clone(),
         };
         assert!(self.started.set(running.clone()).is_ok(), "a store is started once");
         self.client.set_ignores_deadlines(false);

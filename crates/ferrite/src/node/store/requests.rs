@@ -65,6 +65,7 @@ impl Requests {
             leaders: leaders.clone(),
             scheduler: scheduler::Config {
                 bytes_max: budgets.commands.0,
+                write_bytes_max: base.config.raft.entry_max.0,
                 memory_lock_bytes_max: budgets.locks.0 as usize,
                 ..scheduler::Config::default()
             },

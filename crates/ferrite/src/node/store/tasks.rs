@@ -102,7 +102,7 @@ fn follow_rate_limits(
     mut store_limits: watch::Receiver<pd::StoreLimits>,
 ) -> JoinHandle<()> {
     let (outgoing, incoming) = (replication.network.clone(), replication.receiver.clone());
-    let mut changes = base.status.config();
+    let (raft, mut changes) = (replication.raft.clone(), base.status.config());
     tokio::spawn(async move {
         changes.mark_changed();
         loop {
@@ -112,7 +112,7 @@ fn follow_rate_limits(
                 else => return,
             }
             let (config, limits) = (changes.borrow(), *store_limits.borrow());
-            outgoing.set_snapshot_limits(&config.transport, limits.max as usize);
+            raft.set_snapshot_slots(outgoing.set_snapshot_limits(&config.transport, limits.max as usize));
             incoming.set_snapshot_limits(&config.transport, limits.own as usize);
         }
     })

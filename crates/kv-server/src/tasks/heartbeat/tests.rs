@@ -39,7 +39,8 @@ struct Alone;
 
 impl Transport for Alone {
     fn send(&self, _: Vec<RaftMessage>) {}
-    fn send_snapshot(&self, _: RaftMessage, _: Key, _: Box<dyn FnOnce(bool) + Send>) {}
+    fn send_snapshot(&self, _: RaftMessage, _: Key, _: bool, _: Box<dyn FnOnce(bool) + Send>) {}
+    fn cancel_snapshots(&self, _: StoreId) {}
 }
 
 fn start_store(dir: &Path, pd: &TestPd, reporter: Arc<Trap>) -> StoreHeartbeat {

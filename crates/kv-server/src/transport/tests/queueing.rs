@@ -1,4 +1,4 @@
-//! More Raft snapshots than their receiver has slots for.
+//! Raft snapshots that wait for their receiver.
 
 use super::*;
 
@@ -18,22 +18,18 @@ async fn a_receiver_that_has_not_learned_a_higher_store_limit_refuses_no_snapsho
 }
 
 #[tokio::test]
-async fn a_repair_overtakes_the_queued_balancing_moves() {
+async fn a_cancellation_ends_the_transfers_to_one_store() {
+    // The port accepts connections, and never responds.
     let (port, dir) = (free_port(), tempfile::tempdir().expect("a temporary directory"));
     let network = network(port.local_addr().expect("it has an address"), &dir);
-    let sink = Sink::start(CLUSTER, port);
-    let config = TransportConfig {
-        snapshots_max: 1,
-        ..TransportConfig::default()
-    };
-    network.set_snapshot_limits(&config, 0);
-    (1..=3).for_each(|learner| network.on_balancing(PeerId(learner)));
-    let (mut message, generated) = make_snapshot(&network, 1);
-    for learner in 1..=4 {
-        let to = message.to.as_mut().expect("a receiver");
-        (message.index, to.id, to.role) = (learner, learner, proto::metapb::PeerRole::Learner as i32);
-        network.send_snapshot(message.clone(), generated.key, Box::new(drop));
-    }
-    must("all snapshots arrive", || sink.indexes().len() == 4).await;
-    assert_eq!(sink.indexes(), [1, 4, 2, 3]);
+    let (message, generated) = make_snapshot(&network, 1);
+    let store = StoreId(message.to.expect("a receiver").store_id);
+    let mut sending = std::pin::pin!(send_snapshot(&network, message, generated.key));
+    assert!(futures::poll!(&mut sending).is_pending());
+    network.cancel_snapshots(StoreId(store.0 + 1));
+    tokio::task::yield_now().await;
+    assert!(futures::poll!(&mut sending).is_pending());
+    network.cancel_snapshots(store);
+    tokio::task::yield_now().await;
+    assert_eq!(futures::poll!(&mut sending), std::task::Poll::Ready(false));
 }

@@ -74,7 +74,8 @@ fn fetch_in_flight_is_not_repeated() {
         for low in lows {
             assert!(log.entries(*low, 11, None, GetEntriesContext::empty(true)).is_err());
         }
-        log.take_wanted().fetches.iter().map(|fetch| fetch.low).collect::<Vec<_>>()
+        let wanted = log.take_wanted().fetches.into_iter().map(|fetch| fetch.low);
+        wanted.filter(|low| log.begin_fetch(*low)).collect::<Vec<_>>()
     };
     assert_eq!(fetches(&mut log, &[6, 6]), [6]);
     assert_eq!(fetches(&mut log, &[6, 7]), [7]);
@@ -138,6 +139,11 @@ fn compacts_and_resets() {
 #[test]
 fn requests_snapshot_and_then_serves_it() {
     let mut log = cache();
+    assert!(
+        log.snapshot(7, 2).is_err() && log.take_wanted().snapshot.is_none(),
+        "it has no turn"
+    );
+    log.receivers.insert(2);
     assert_eq!(
         log.snapshot(7, 2),
         Err(Error::Store(StorageError::SnapshotTemporarilyUnavailable))

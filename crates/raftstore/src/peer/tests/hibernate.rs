@@ -318,6 +318,19 @@ fn hibernated_follower_votes_for_its_restarted_leader_once_the_lease_is_over() {
 }
 
 #[test]
+fn hibernated_follower_wakes_if_its_leader_asks_to_be_removed() {
+    let wakes = |from: u64| {
+        let mut peer = hibernated_follower();
+        let query = from_peer(from, raft::eraftpb::MessageType::MsgHup, 0, |it| {
+            (it.asks_membership, it.reject) = (true, true)
+        });
+        drop(peer.step(START, [query]));
+        !peer.is_hibernating()
+    };
+    assert_eq!([wakes(2), wakes(3)], [true, false]);
+}
+
+#[test]
 fn hibernated_follower_queries_membership() {
     let mut peer = hibernated_follower();
     let fx = peer.step(START + tick() * 600, [Event::HibernatedTick]);

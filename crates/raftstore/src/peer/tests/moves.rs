@@ -45,16 +45,9 @@ fn a_learner_is_created_filled_and_reported_without_a_tick() {
     let rejection = from_peer(4, MsgAppendResponse, 6, |it| {
         (it.index, it.log_term, it.reject) = (probed, 0, true)
     });
-    assert!(matches!(peer.step(START, [rejection]).apply[..], [ApplyTask::Generate]));
-    let generated = Generated {
-        key: crate::snapshot::Key {
-            region: RegionId(1),
-            position: peer.applied(),
-        },
-        region: (**peer.region()).clone(),
-        data: Arc::new(()),
-    };
-    assert_eq!(peer.step(START, [Event::Generated(Some(generated))]).send_snapshot.len(), 1);
+    let turn = turns(&peer.step(START, [rejection]));
+    assert!(matches!(peer.step(START, turn).apply[..], [ApplyTask::Generate]));
+    assert_eq!(peer.step(START, [generated(&peer)]).send_snapshot.len(), 1);
 
     let mut acknowledge = || {
         peer.step(START, [from_peer(4, MsgAppendResponse, 6, |it| it.index = 7)])

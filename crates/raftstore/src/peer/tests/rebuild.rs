@@ -117,7 +117,8 @@ fn only_a_leader_with_good_data_serves_a_request() {
     for is_corrupt in [false, true] {
         let mut peer = leader_with_two_followers();
         run(&mut peer, Event::Corrupt(is_corrupt));
-        let fx = peer.step(START, [request(2)]);
+        let turn = turns(&peer.step(START, [request(2)]));
+        let fx = peer.step(START, turn);
         assert_eq!(matches!(fx.apply[..], [ApplyTask::Generate]), !is_corrupt);
     }
 }

@@ -479,13 +479,21 @@ fn reachable_follower_limits_compaction_at_every_tick() {
         now = now + config.tick.0;
         let fx = peer.step(now, [answer(2), answer(3), Event::Tick]);
         let _sent = settle(&mut peer, now, fx);
-        assert_eq!(peer.matched_by_all(now), 0, "peer 3 has acknowledged nothing");
+        assert_eq!(
+            peer.unneeded_index(now, super::super::lag::Keep::Present),
+            0,
+            "peer 3 has acknowledged nothing"
+        );
     }
     for _ in 0..config.election_ticks {
         now = now + config.tick.0;
         let _sent = peer.step(now, [answer(2), Event::Tick]);
     }
-    assert_eq!(peer.matched_by_all(now), 6, "peer 3 is unreachable");
+    assert_eq!(
+        peer.unneeded_index(now, super::super::lag::Keep::Present),
+        6,
+        "peer 3 is unreachable"
+    );
 }
 
 /// A leader without a lease gets a read and steps down in the same step. As a replica read, its timestamp would be unknown to the
@@ -600,49 +608,4 @@ fn candidate_backs_off_for_voter_with_slow_disk() {
         }
     }
     panic!("never elected");
-}
-
-/// Under load, the log would otherwise be compacted past every snapshot before it arrives.
-#[test]
-fn log_after_snapshot_is_kept_for_receiver_up_to_limit() {
-    let mut peer = lead_three_of_seed(1);
-    peer.config = Arc::new(Config {
-        log_entries_max: 10,
-        ..Config::default()
-    });
-    let alive = || from_peer(3, MsgHeartbeatResponse, 6, |_| {});
-    let write_and_compact = |peer: &mut Peer, entries| {
-        let mut step = |event: fn(&Peer) -> Event| {
-            let fx = peer.step(START, [event(peer)]);
-            let _sent = settle(peer, START, fx);
-        };
-        for _ in 0..entries {
-            step(|_| write("k", Box::new(|_| ())));
-            step(|peer| acknowledged(peer.last_index(), 6));
-        }
-        step(|peer| Event::Durable {
-            applied: peer.applied.index,
-        });
-        for _ in 0..tick::MAINTENANCE_TICKS {
-            step(|peer| acknowledged(peer.last_index(), 6));
-            step(|_| Event::Tick);
-        }
-    };
-    write_and_compact(&mut peer, 50);
-    let position = peer.applied;
-    assert_eq!(peer.first_index(), position.index + 1, "peer 3 needs a raft snapshot");
-    let generated = Generated {
-        key: crate::snapshot::Key {
-            region: RegionId(1),
-            position,
-        },
-        region: region(&[1, 2, 3]),
-        data: Arc::new(()),
-    };
-    let fx = peer.step(START, [Event::Generated(Some(generated)), alive()]);
-    assert_eq!(fx.send_snapshot.len(), 1);
-    write_and_compact(&mut peer, 100);
-    assert_eq!(peer.first_index(), position.index + 1);
-    write_and_compact(&mut peer, 100);
-    assert_eq!(peer.first_index(), peer.applied.index + 1);
 }

@@ -45,26 +45,6 @@ fn a_small_log_is_trimmed_on_request_once_it_is_durable_and_replicated() {
     assert_eq!(step(Event::TrimLog), applied + 1);
 }
 
-/// Peer 3 lacks the entries that its leader has discarded, and rejects every snapshot.
-#[test]
-fn a_leader_generates_snapshots_less_often_while_they_fail() {
-    let mut peer = lead_three_of_seed(1);
-    let applied = peer.last_index();
-    let _compaction = peer.step(START, [Event::Durable { applied }, Event::DiscardLog]);
-    assert_eq!(peer.first_index(), applied + 1);
-    let response = |id| from_peer(id, raft::eraftpb::MessageType::MsgHeartbeatResponse, 6, |_| {});
-    let mut attempts = Vec::new();
-    for tick in 0..150 {
-        let fx = peer.step(START, [Event::Tick, response(2), response(3)]);
-        if fx.apply.iter().any(|task| matches!(task, ApplyTask::Generate)) {
-            attempts.push(tick);
-            let (to, ok) = (base::PeerId(3), false);
-            let _reported = peer.step(START, [Event::Generated(None), Event::SnapshotSent { to, ok }]);
-        }
-    }
-    assert_eq!(attempts, [0, 1, 2, 4, 8, 16, 32, 64, 104, 144]);
-}
-
 #[test]
 fn a_log_above_its_share_gives_up_an_absent_follower_and_then_keeps_nothing_for_it() {
     let (mut peer, later) = (lead_three_of_seed(1), START + Duration::from_secs(2));

@@ -63,6 +63,7 @@ fn roll_back(node: &mut Node) {
     node.kill();
     node.wipe();
     std::fs::rename(node.data_dir().with_extension("old"), node.data_dir()).expect("the disk was copied");
+    node.accept_copy();
 }
 
 /// Lets the other two nodes serve without a key that the first one has, and returns that key. The first node stays down.

@@ -18,6 +18,7 @@ cases! {
     long disk_slow_and_hung_reads: DiskDegraded, DiskHung;
     long disk_hung_syncs: DiskHung;
     long disk_hung_without_majority: WritesBlocked;
+    long lag_growing: StoreCatchingUp, LagGrowing;
     long node_not_ready: NodeNotReady;
     long requests_slow: RequestsSlow, DiskDegraded;
     long requests_failing: RequestsFailing, DiskHung;
@@ -79,6 +80,22 @@ fn disk_hung_without_majority() -> Outcome {
     site.write();
     site.must_report(DiskHung, "Check the kernel log");
     repair(&disks);
+    site.finish()
+}
+
+/// The store's log takes a fraction of the writes.
+fn lag_growing() -> Outcome {
+    let (mut site, disks) = start(SyncDelays::build);
+    delay(&site, &disks, &[2], "store/raft-log", SLOW);
+    must_lose_leaders(&mut site, 2);
+    let load = start_writes(&site, Duration::from_secs(10), 1 << 20);
+    site.must_report(StoreCatchingUp, "Wait");
+    site.must_report(LagGrowing, "Check its disk");
+    let first = site.cluster.nodes[0].store_id().to_string();
+    assert_eq!(site.cluster.ctl(&["safe-to-stop", &first]).status.code(), Some(1));
+    repair(&disks);
+    site.must_be_healthy();
+    drop(load);
     site.finish()
 }
 
@@ -190,6 +207,10 @@ fn must_serve_slowly(site: &Site, value: &str) {
 
 /// Starts five puts per second, whose outcome does not matter, until the runtime is dropped.
 fn start_load(site: &Site, deadline: Duration) -> Runtime {
+    start_writes(site, deadline, 5)
+}
+
+fn start_writes(site: &Site, deadline: Duration, value_bytes: usize) -> Runtime {
     let runtime = Builder::new_multi_thread()
         .worker_threads(1)
         .enable_all()
@@ -204,7 +225,7 @@ fn start_load(site: &Site, deadline: Duration) -> Runtime {
     runtime.spawn(async move {
         for number in 0..u32::MAX {
             let client = client.clone();
-            tokio::spawn(async move { client.put(format!("load/{number}"), "value").await });
+            tokio::spawn(async move { client.put(format!("load/{number}"), vec![b'v'; value_bytes]).await });
             tokio::time::sleep(Duration::from_millis(200)).await;
         }
     });

@@ -27,6 +27,7 @@ pub fn take_copy(node: &Node, copy: &Path) -> Result<()> {
 pub fn put_back(node: &Node, copy: &Path) -> Result<()> {
     fs::remove_dir_all(node.data_dir())?;
     copy_dir(copy, node.data_dir())?;
+    node.accept_copy();
     Ok(fs::remove_dir_all(copy)?)
 }
 
