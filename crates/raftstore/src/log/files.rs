@@ -231,7 +231,11 @@ impl FileSystem for Files {
     /// The crate still lists the recycled files that [`EngineLog::reseal`](super::EngineLog::reseal) has deleted.
     fn reuse<P: AsRef<Path>>(&self, from: P, to: P) -> io::Result<()> {
         let discarded = match self.must_discard(from.as_ref(), to.as_ref()) {
-            Ok(false) if from.as_ref().exists() => return self.rename(from, to),
+            Ok(false) if from.as_ref().exists() => {
+                self.rename(from.as_ref(), to.as_ref())?;
+                // The new header replaces a whole sector, which would make the file unreadable under its old name.
+                return to.as_ref().parent().map_or(Ok(()), base::durable::sync_dir);
+            }
             outcome => outcome.and_then(|_| self.delete(from)),
         };
         match discarded {

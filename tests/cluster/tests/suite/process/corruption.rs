@@ -122,6 +122,11 @@ fn files(dir: &Path, part: &str) -> Vec<(u64, PathBuf)> {
     found
 }
 
+fn newest_log(dir: &Path) -> PathBuf {
+    let logs = files(dir, ".raftlog").into_iter().map(|(_, path)| path);
+    logs.max().expect("a raft log")
+}
+
 fn flip(path: &Path, offset: usize) {
     let mut bytes = std::fs::read(path).expect("read the file");
     bytes[offset] ^= 0x10;
@@ -181,7 +186,7 @@ fn data_of_another_cluster() {
 fn corrupt_raft_log_tail_is_detected() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     fill(dir.path(), false);
-    let (_, file) = files(dir.path(), ".raftlog").pop().expect("a raft log");
+    let file = newest_log(dir.path());
     let bytes = std::fs::read(&file).expect("read the log");
     let end = bytes.iter().rposition(|byte| *byte != 0).expect("it is not empty");
     for offset in [end, end - 100, end - 2_000, end - 40_000] {
@@ -201,9 +206,11 @@ fn corrupt_last_write_is_detected() {
     let value = "too short to be compressed";
     block_on(async { connect(&mut server).await.put(key(0), value).await.expect("put") });
     drop(server);
-    let (_, file) = files(dir.path(), ".raftlog").pop().expect("a raft log");
+    let file = newest_log(dir.path());
     let bytes = std::fs::read(&file).expect("read the log");
-    let at = bytes.windows(value.len()).rposition(|part| part == value.as_bytes());
+    // A sector can end inside the value.
+    let mut halves = value.as_bytes().chunks(value.len() / 2);
+    let at = halves.find_map(|half| bytes.windows(half.len()).rposition(|part| part == half));
     flip(&file, at.expect("the value is in the log"));
     let reported = read_error(dir.path(), SHORT_DEADLINE).unwrap_or_default();
     assert!(reported.contains("was synced up to byte"), "{reported}");
