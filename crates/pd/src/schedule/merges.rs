@@ -4,6 +4,10 @@
 //!
 //! The choice depends only on the directory and on the time of each region's last split or merge: a region that has just changed
 //! must wait. These times are not replicated, so the wait restarts after a PD leader change.
+//!
+//! A source serves nothing from its prepare until the target commits, which takes seconds on slow disks. The prepare raises the
+//! source's version. From then on, both regions are left alone: a leader transfer would prolong the pause, and another merge of the
+//! target would abort this one.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -21,8 +25,10 @@ pub const KEYS_MAX: u64 = 200_000;
 /// The size limits of a merged region, which are well below the split threshold.
 pub const WHOLE_BYTES_MAX: u64 = 64 << 20;
 pub const WHOLE_KEYS_MAX: u64 = 640_000;
-/// A merge that has not happened by then is planned again.
+/// A merge that has not been prepared by then is planned again.
 const MERGE_TIMEOUT: Duration = Duration::from_secs(10);
+/// A prepared merge holds its regions for at most this long. It normally ends with a new version of one of them.
+const PREPARED_TIMEOUT: Duration = Duration::from_secs(60);
 /// The default limit on concurrent merges. Each pauses the writes of its source for a few milliseconds.
 pub const AT_ONCE: u64 = 8;
 /// The most sources that are merging or moving to their target's stores.
@@ -57,6 +63,18 @@ struct Pair {
     until: MonoTime,
     /// After its operator is issued, the merge counts against the limit until this time.
     running_until: MonoTime,
+    is_prepared: bool,
+}
+
+impl Pair {
+    fn new(target: RegionId, until: MonoTime, running_until: MonoTime) -> Pair {
+        Pair {
+            target,
+            until,
+            running_until,
+            is_prepared: false,
+        }
+    }
 }
 
 impl Merges {
@@ -67,7 +85,19 @@ impl Merges {
         if known.0 != version {
             *known = (version, now);
             let id = RegionId(region.id);
-            self.pairs.retain(|source, pair| *source != id && pair.target != id);
+            self.pairs.retain(|_, pair| pair.target != id);
+            if let Some(pair) = self
+                .pairs
+                .remove(&id)
+                .filter(|pair| pair.running_until > now && !pair.is_prepared)
+            {
+                let until = now + PREPARED_TIMEOUT;
+                let prepared = Pair {
+                    is_prepared: true,
+                    ..Pair::new(pair.target, until, until)
+                };
+                self.pairs.insert(id, prepared);
+            }
         }
         if self.since.len() > 2 * regions.len() + 64 {
             self.since.retain(|id, _| regions.get(&Lookup::Id(*id)).is_some());
@@ -83,15 +113,8 @@ impl Merges {
 
     /// Records that a peer of the source is moving to a store of the target.
     pub fn begin_move(&mut self, now: MonoTime, source: RegionId, target: RegionId) {
-        let (until, running_until) = (now + MOVE_TIMEOUT, MonoTime::default());
-        self.pairs.insert(
-            source,
-            Pair {
-                target,
-                until,
-                running_until,
-            },
-        );
+        self.pairs
+            .insert(source, Pair::new(target, now + MOVE_TIMEOUT, MonoTime::default()));
     }
 
     /// Returns the next step if the region should merge into a neighbour. `fits` must return true only for a region that
@@ -117,7 +140,7 @@ impl Merges {
         }
         let running = self.pairs.values().filter(|pair| pair.running_until > now).count() as u64;
         let must_wait = match own {
-            Some(own) => running >= settings.merge_limit && own.running_until <= now,
+            Some(own) => own.is_prepared || (running >= settings.merge_limit && own.running_until <= now),
             None => running >= settings.merge_limit || self.pairs.len() >= PAIRS_MAX,
         };
         if must_wait {
@@ -137,9 +160,12 @@ impl Merges {
             );
             let is_own = own.is_some_and(|own| own.target == other.id());
             let is_free = !self.pairs.contains_key(&other.id()) && (is_own || !is_target(other.id()));
+            // The prepare for its first target may already be in the source's log.
+            let is_promised = !is_own && own.is_some_and(|own| own.running_until > now);
             let is_known = other.approximate_bytes > 0;
             is_known
                 && is_free
+                && !is_promised
                 && is_old(other)
                 && is_steady(other)
                 && fits(other)
@@ -164,12 +190,8 @@ impl Merges {
             return Some(Step::Move { target, from, to });
         }
         let running_until = now + MERGE_TIMEOUT;
-        let pair = Pair {
-            target: target.id(),
-            until: own.map_or(running_until, |own| own.until.max(running_until)),
-            running_until,
-        };
-        self.pairs.insert(info.id(), pair);
+        let until = own.map_or(running_until, |own| own.until.max(running_until));
+        self.pairs.insert(info.id(), Pair::new(target.id(), until, running_until));
         Some(Step::Merge(Operator::Merge(target.region.clone())))
     }
 }
@@ -269,6 +291,29 @@ mod tests {
         split.region.region_epoch = Some(RegionEpoch { conf_ver: 1, version: 4 });
         cluster.put(MonoTime(0) + HOUR, split);
         assert_eq!(cluster.target(HOUR + MERGE_TIMEOUT, 2), None, "new again");
+    }
+
+    #[test]
+    fn a_merge_holds_its_regions_from_its_operator_until_its_end() {
+        let ranges = [("", "a"), ("a", "b"), ("b", "")];
+        let at = |id: u64, mib: u64, version: u64| {
+            let (start, end) = ranges[id as usize - 1];
+            let mut info = info(id, start, end, mib, [1, 2, 3]);
+            info.region.region_epoch = Some(RegionEpoch { conf_ver: 1, version });
+            info
+        };
+        for (ending, version) in [(1, 5), (2, 5)] {
+            let (mut cluster, began) = (Cluster::new(&[at(1, 1, 3), at(2, 1, 3), at(3, 9, 3)]), MonoTime(0) + HOUR);
+            assert_eq!(cluster.target(HOUR, 2), Some(1));
+            cluster.put(began, at(3, 0, 3));
+            assert_eq!(cluster.target(HOUR, 2), Some(1), "the other neighbour has become the smaller");
+            cluster.put(began, at(2, 1, 4));
+            let later = began + 2 * MERGE_TIMEOUT;
+            let held = |cluster: &Cluster| [1, 2, 3].map(|id| cluster.1.holds(later, RegionId(id)));
+            assert_eq!(held(&cluster), [true, true, false]);
+            cluster.put(later, at(ending, 1, version));
+            assert_eq!(held(&cluster), [false; 3]);
+        }
     }
 
     #[test]

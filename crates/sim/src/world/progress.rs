@@ -88,6 +88,12 @@ impl World {
     /// Ends the random faults, makes some faults last until [`World::heal`], and requires progress.
     pub fn check_progress(&mut self) -> Result<(), Failure> {
         let core = self.make_faults_last()?;
+        if !self.options.merge_after.is_zero() && self.rng_faults.chance(0.5) {
+            // PD merges the parts again, and balances their leaders, while the disks are slow.
+            self.counts.add("lasting_merges");
+            self.region_ids().into_iter().for_each(|region| self.split_region(region));
+            self.run_for(POLL_PAUSE)?;
+        }
         let bound = BOUND + self.throttle_some_disks() * BOUND_SYNCS;
         if self.rng_faults.chance(0.5) {
             self.counts.add("lasting_idleness");
