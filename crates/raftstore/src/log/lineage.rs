@@ -31,7 +31,7 @@ pub use self::guard::ForkGuard;
 use super::LogPosition;
 
 /// The starts that a lineage keeps. Each takes 32 bytes of memory.
-const STARTS_MAX: usize = 32;
+pub const STARTS_MAX: usize = 32;
 
 /// The entries of one term in a branch.
 #[derive(Clone, Copy)]

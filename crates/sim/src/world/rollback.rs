@@ -6,6 +6,9 @@
 //! - No acknowledged write may be destroyed, and the fork must be reported.
 //! - A recovery that needs no choice keeps all writes, and any other keeps those of the chosen side, despite interruptions.
 //!
+//! One side may have so many elections that its lineages no longer reach the fork. Only the recovery can then find it, and only if
+//! no region was merged away, and a majority has noticed its rollback before the sides exchange any log.
+//!
 //! The workload `rollback` adds the usual random faults while each side writes, and while the sides meet.
 
 use std::collections::BTreeSet;
@@ -13,7 +16,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use base::StoreId;
+use base::{PeerId, StoreId};
 use bytes::Bytes;
 use engine::kv::{Context, Modify, region_range};
 use engine::{Cf, keys};
@@ -63,6 +66,8 @@ impl World {
     pub fn fork(&mut self, mut rng: Rng) -> Result<(), Failure> {
         self.stop_clients();
         let common = self.make_history("common")?;
+        let regions = self.region_ids();
+        let has_merged = |world: &World| regions.iter().any(|region| world.leader(*region).is_none());
         let rolled_back = &NODES[1..rng.between(2, 3) as usize];
         let copies = Vec::from_iter(rolled_back.iter().map(|&node| {
             let mut data = self.stop_node(node).crash(&mut rng, &mut Default::default());
@@ -72,6 +77,12 @@ impl World {
         self.stop_node(3);
         rolled_back.iter().for_each(|&node| self.start_node(node));
         let intact = self.make_history("intact")?;
+        let mut may_outrun = rolled_back.len() == 2 && !has_merged(self);
+        if may_outrun && rng.chance(0.25) {
+            self.outrun_lineages()?;
+        }
+        may_outrun &= !has_merged(self);
+        let mut has_outrun = self.has_full_lineage();
 
         NODES.into_iter().for_each(|node| drop(self.stop_node(node)));
         // A real connection ends with its process.
@@ -84,8 +95,18 @@ impl World {
         NODES[1..].iter().for_each(|&node| self.start_node(node));
         let forked = self.make_history("forked")?;
 
+        if may_outrun && !has_merged(self) && rng.chance(0.25) {
+            self.outrun_lineages()?;
+        }
+        has_outrun |= self.has_full_lineage();
+        may_outrun &= !has_merged(self);
+        if has_outrun && !may_outrun {
+            return Ok(());
+        }
+        self.counts.add_many("fork_beyond_lineages", u64::from(has_outrun));
+
         let all = [&common[..], &intact, &forked].concat();
-        self.reunite(rolled_back)?;
+        self.reunite(rolled_back, has_outrun)?;
         self.note_replicas("reunited");
         self.must_have(&all, 1);
         let is_reported = |node| self.running(node).is_some_and(|store| store.peers().any(Peer::is_forked));
@@ -185,6 +206,29 @@ impl World {
         Ok(keys)
     }
 
+    /// Passes each leadership between the running nodes until the lineages have forgotten all earlier terms.
+    fn outrun_lineages(&mut self) -> Result<(), Failure> {
+        for _ in 0..lineage::STARTS_MAX + 8 {
+            for region in self.region_ids() {
+                let Some((store, leader)) = self.leader(region) else {
+                    continue;
+                };
+                let mut peers = leader.region().peers.iter();
+                let other = peers.find(|peer| peer.store_id != store && self.running(peer.store_id).is_some());
+                if let Some(to) = other.map(|peer| PeerId(peer.id)) {
+                    self.transfer(region, to);
+                }
+            }
+            self.run_for(SECOND / 5)?;
+        }
+        self.run_for(2 * SECOND)
+    }
+
+    fn has_full_lineage(&self) -> bool {
+        let mut replicas = NODES.into_iter().flat_map(|node| self.replicas_on(node));
+        replicas.any(|facts| facts.lineage.starts.len() >= lineage::STARTS_MAX)
+    }
+
     /// Returns true if the write was acknowledged.
     fn put(&mut self, key: &Bytes) -> Result<bool, Failure> {
         let mut leaders = self.region_ids().into_iter().filter_map(|region| self.leader(region));
@@ -216,8 +260,11 @@ impl World {
     }
 
     /// Starts the intact node, and recovers PD.
-    fn reunite(&mut self, rolled_back: &[u64]) -> Result<(), Failure> {
-        self.with_faults(|world| world.start_intact_node(rolled_back))?;
+    fn reunite(&mut self, rolled_back: &[u64], notices_at_once: bool) -> Result<(), Failure> {
+        // They notice early, late or never.
+        let delay = *self.rng_faults.pick(&[None, Some(Duration::ZERO), Some(3 * SECOND)]);
+        let delay = if notices_at_once { Some(Duration::ZERO) } else { delay };
+        self.with_faults(|world| world.start_intact_node(rolled_back, delay))?;
         self.run_for(10 * SECOND)?;
         let forked = NODES.map(|node| lineage::is_forked(&self.members.disk(node).lineage));
         assert!(forked.contains(&true), "no PD member has noticed the fork");
@@ -227,11 +274,11 @@ impl World {
         self.run_for(3 * SECOND)
     }
 
-    /// The other stores notice their rollback early, late or never.
-    fn start_intact_node(&mut self, rolled_back: &[u64]) -> Result<(), Failure> {
+    /// The other stores notice their rollback after `delay`.
+    fn start_intact_node(&mut self, rolled_back: &[u64], delay: Option<Duration>) -> Result<(), Failure> {
         let quarantine = self.members.states().map(|state| state.id_next).max().map(Quarantine);
         self.start_node(1);
-        if let Some(delay) = *self.rng_faults.pick(&[None, Some(Duration::ZERO), Some(3 * SECOND)]) {
+        if let Some(delay) = delay {
             self.run_for(delay)?;
             for &node in rolled_back {
                 store::write_quarantine(&*self.stop_node(node).engine, quarantine.expect("PD runs")).expect("the disk works");

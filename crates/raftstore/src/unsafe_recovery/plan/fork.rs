@@ -13,9 +13,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use base::{RegionId, StoreId};
 
-use super::{Choice, Quarantines, Step, View, best_of, holes, living, log_order};
+use super::{Choice, Quarantines, Step, View, best_of, holes, living, log_order, lost_voters};
 use crate::log::INITIAL;
-use crate::log::lineage::{contradict, shared};
+use crate::log::lineage::{STARTS_MAX, contradict, shared};
 use crate::offline::{Facts, State};
 use crate::region::{self, overlap};
 
@@ -197,7 +197,7 @@ impl<'a> Search<'a> {
             return false;
         }
         let branches = (a.branch(), b.branch());
-        let (at_least, at_most) = shared(&branches.0, &branches.1).into_inner();
+        let (at_least, at_most) = (surely_shared(a, b), *shared(&branches.0, &branches.1).end());
         let (older, newer) = if log_order(a.log.last) <= log_order(b.log.last) {
             (a, b)
         } else {
@@ -208,11 +208,16 @@ impl<'a> Search<'a> {
         let may_have_forgotten = self.is_rolled_back(newer) && !self.is_rolled_back(older) && older.log.last.index > at_most;
         // A replica can have found a fork that is older than the lineages.
         let is_contradicted = a.lineage.contradicted_in > 0 || b.lineage.contradicted_in > 0;
+        // The lineages may end before the rollback. The region needs an operator anyway, who must then choose.
+        let is_unproven = self.is_rolled_back(a) != self.is_rolled_back(b)
+            && older.commit() > at_least
+            && lost_voters(&newer.known, self.view.lost, self.quarantines).is_some();
         contradict(&branches.0, &branches.1)
             || has_other_range_changes(a, b)
             || has_other_range_changes(b, a)
             || lacks_committed
             || may_have_forgotten
+            || is_unproven
             || (is_contradicted && older.commit() > at_least)
     }
 
@@ -307,6 +312,16 @@ impl<'a> Search<'a> {
     }
 }
 
+/// Returns the last index up to which two logs are known to be equal.
+fn surely_shared(a: &Facts, b: &Facts) -> u64 {
+    let index = *shared(&a.branch(), &b.branch()).start();
+    // A full lineage has forgotten who led its oldest term, and each side may have had a term with that number.
+    let is_forgotten = |facts: &Facts| {
+        facts.lineage.starts.len() >= STARTS_MAX && facts.branch().starts.last().is_some_and(|oldest| index < oldest.index)
+    };
+    if is_forgotten(a) || is_forgotten(b) { 0 } else { index }
+}
+
 /// Returns true if `facts` has applied a split or a merge that `other` has not, although that has applied as many entries. This
 /// proves a fork that is older than the lineages.
 fn has_other_range_changes(facts: &Facts, other: &Facts) -> bool {
@@ -329,7 +344,7 @@ fn covers(kept: &BTreeMap<RegionId, &Facts>, facts: &Facts) -> bool {
 fn loses_writes(discarded: &Facts, kept: &[Facts]) -> bool {
     let last_write = discarded.log.last.index.saturating_sub(discarded.idle_entries);
     let same_region = kept.iter().find(|facts| facts.id() == discarded.id());
-    let last_shared = same_region.map_or(0, |kept| *shared(&kept.branch(), &discarded.branch()).start());
+    let last_shared = same_region.map_or(0, |kept| surely_shared(kept, discarded));
     // A forked PD issues IDs twice. Without a common entry, each side may have split the region off with its own data in it.
     last_shared <= INITIAL.index || last_write > last_shared
 }

@@ -334,6 +334,46 @@ fn a_split_proves_a_fork_that_is_older_than_the_lineages() {
 }
 
 #[test]
+fn a_rolled_back_majority_that_the_lineages_cannot_compare_needs_a_choice() {
+    let forks = |previous_term: u64, rolled_back: &[u64]| {
+        let mut long = after_entry_ten(1, (52, 62));
+        (long.lineage.starts[0].index, long.lineage.starts[0].previous_term) = (62, previous_term);
+        let short = |store| (StoreId(store), vec![whole(store, &[1, 2, 3], (10, 22))]);
+        let quarantines = rolled_back.iter().map(|&store| (StoreId(store), Quarantine(50))).collect();
+        let plan = plan(
+            &[(StoreId(1), vec![long]), short(2), short(3)],
+            &BTreeSet::new(),
+            &quarantines,
+            false,
+        );
+        plan.unwrap().forks
+    };
+    assert_eq!(forks(10, &[2, 3]), [], "the short logs are proved to be prefixes");
+    assert_eq!(forks(51, &[2]), [], "the region has its majority");
+    let kept = |keep: &[StoreId]| forks(51, &[2, 3])[0].choose(keep).ok().map(|side| side.stores.clone());
+    assert_eq!([kept(&[]), kept(&[StoreId(3)])], [None, Some(vec![StoreId(2), StoreId(3)])]);
+}
+
+#[test]
+fn sides_with_many_idle_terms_may_have_written_before_those() {
+    let idle = |store: u64, last_term: u64| {
+        let mut facts = whole(store, &[1, 2, 3], (last_term, last_term));
+        let start = |term| crate::log::lineage::TermStart {
+            term,
+            index: term,
+            previous_term: term - 1,
+            leader_run: store,
+        };
+        facts.lineage.starts = (last_term - 31..=last_term).rev().map(start).collect();
+        facts.idle_entries = 32;
+        facts
+    };
+    let plan = planned(vec![idle(1, 50), idle(2, 54)], &[1, 2, 3], &[]);
+    let kept = |keep: &[StoreId]| plan.forks[0].choose(keep).ok().map(|side| side.best.store.0);
+    assert_eq!([kept(&[]), kept(&[StoreId(2)])], [None, Some(2)]);
+}
+
+#[test]
 fn a_rolled_back_replica_without_a_lineage_does_not_win_by_its_term() {
     let replica = |store, last| (StoreId(store), vec![whole(store, &[1, 2, 3], last)]);
     let stores = [replica(1, (6, 30)), replica(2, (7, 11)), replica(3, (7, 11))];
