@@ -91,6 +91,11 @@ impl AgreedTime {
         self.origin
     }
 
+    /// Returns false if the time rests on this member's clock alone.
+    pub fn is_agreed(&self) -> bool {
+        self.is_agreed
+    }
+
     /// Notes the clock of the sender.
     pub fn on_message(&mut self, now: MonoTime, message: &GroupMessage) {
         self.forget_old_readings(now);

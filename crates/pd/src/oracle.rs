@@ -117,7 +117,12 @@ impl<T> Oracle<T> {
                 LogEvent::Leads => {
                     (self.leads, self.lease_until) = (true, MonoTime::default());
                     self.tso = Tso::new(self.committed.bound_ms, self.committed.clock_map.jumps());
-                    match self.handed_over_ms.take() {
+                    // A leader that was still in its own pause hands over a millisecond beyond the bound.
+                    match self
+                        .handed_over_ms
+                        .take()
+                        .filter(|next_ms| *next_ms <= self.committed.bound_ms)
+                    {
                         Some(next_ms) => self.tso.resume_at(next_ms),
                         None if injected_bugs::on(Bug::ElectionSkipsTime) => {}
                         None => self.tso.maybe_pause(now, wall),

@@ -109,7 +109,12 @@ impl Tso {
 
     /// Delays the first timestamp until its time has come. A new leader calls this or [`Tso::resume_at`] once.
     pub fn maybe_pause(&mut self, now: MonoTime, wall: WallTime) {
-        let pause_ms = self.mapped_ms().saturating_sub(wall.0).min(PAUSE_MS_MAX);
+        let lead_ms = |ms: u64| ms.saturating_sub(wall.0);
+        let mut pause_ms = lead_ms(self.mapped_ms()).min(PAUSE_MS_MAX);
+        // Such a jump can come from a leader whose time was further behind, and then predicts too early a time.
+        if self.last_jump.is_some_and(|jump| jump.cause == JumpCause::Clock) {
+            pause_ms = pause_ms.max(lead_ms(self.physical_ms).min(BOUND_AHEAD_MS));
+        }
         self.paused_until = (pause_ms > 0).then(|| now + Duration::from_millis(pause_ms));
     }
 

@@ -145,6 +145,7 @@ struct Slot {
     inbox: Option<Vec<(Node, Message)>>,
     /// The offset of its wall clock.
     wall_offset_ms: i64,
+    started_with_wrong_clock: bool,
 }
 
 /// All members of the simulated PD cluster.
@@ -230,6 +231,7 @@ impl Members {
                 running: None,
                 inbox: None,
                 wall_offset_ms: 0,
+                started_with_wrong_clock: false,
             }
         };
         let mut members = Members {
@@ -313,6 +315,10 @@ impl Members {
         let Some(running) = &mut slot.running else { return };
         let mut effects = MemberOut::default();
         step(running, wall, &mut effects);
+        if slot.started_with_wrong_clock && running.has_no_witness() {
+            // It cannot tell a step from downtime, so its clock is now that of a majority.
+            self.only_wrong_clock = None;
+        }
         let incarnation = slot.incarnation;
         for number in std::mem::take(&mut effects.writes) {
             out.wake.push((
@@ -351,6 +357,7 @@ impl Members {
         if slot.running.is_some() {
             return;
         }
+        slot.started_with_wrong_clock = slot.wall_offset_ms != 0;
         slot.running = Some(Member::new(&slot.stored, founder(slot.id), self.merge_after, seed, now, wall));
         let incarnation = slot.incarnation;
         out.wake.push((now + TICK, Timer::Tick { member: id, incarnation }));

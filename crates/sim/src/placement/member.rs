@@ -229,6 +229,11 @@ impl Member {
         }
     }
 
+    /// Returns true if it is the only voter, and has compared its clock with no other.
+    pub fn has_no_witness(&self) -> bool {
+        !self.time.is_agreed() && self.group.voters().len() == 1
+    }
+
     fn send_all(&self, wall: WallTime, messages: Vec<GroupMessage>, out: &mut Out) {
         for mut message in messages {
             message.clock_ms = wall.0;

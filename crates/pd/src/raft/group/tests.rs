@@ -245,8 +245,14 @@ fn a_member_alone_leads_at_once_and_again_after_a_restart() {
     let first = cluster.tso(5).unwrap().unwrap();
     assert_eq!(cluster.members[&5].machine.state().cluster.0, 75);
     cluster.restart(5);
-    let again = cluster.tso(5).expect("no tick passed").unwrap();
-    assert!(again > first);
+    assert!(
+        matches!(cluster.ask(5, Request::AllocIds { count: 1 }), Some(Ok(_))),
+        "no tick passed"
+    );
+    assert_eq!(cluster.tso(5), None, "a crash leaves a bound that lies ahead");
+    cluster.must_lead();
+    let again = cluster.tso(5).unwrap().unwrap();
+    assert!(again > first && again.physical_ms() <= cluster.wall[&5].0);
 }
 
 #[test]
@@ -593,6 +599,24 @@ fn follower(now: MonoTime) -> Group {
     let mut group = Group::new(&Stored::founding(MemberId(1), [1, 2, 3].map(record).into()), 1, now);
     let _answered = group.step(now, [arrives(from_member(2, MessageType::MsgHeartbeat, 5))]);
     group
+}
+
+#[test]
+fn a_copy_votes_only_in_a_later_term_and_for_a_log_as_long_as_any_that_it_was_shown() {
+    let (now, log_end) = (MonoTime(1_000_000_000_000), LogPosition { index: 20, term: 7 });
+    for (term, index, expected) in [(8, 20, 1), (8, 19, 0), (7, 20, 0)] {
+        let stored = Stored::founding(MemberId(1), [1, 2, 3].map(record).into());
+        let mut group = Group::new(&stored, 1, now).with_vote_floor(VoteFloor { term: 7, log_end });
+        let request = proto::ferrite_raft::RaftMessage {
+            index,
+            log_term: 7,
+            ..from_member(2, MessageType::MsgRequestVote, term)
+        };
+        let fx = group.step(now + Duration::from_secs(60), [arrives(request)]);
+        let sent = fx.writes.iter().flat_map(|write| &write.send_after).chain(&fx.send);
+        let votes = sent.filter(|message| message.raft.as_ref().is_some_and(|raft| !raft.reject));
+        assert_eq!(votes.count(), expected, "term {term}, index {index}");
+    }
 }
 
 /// This vote would elect a second leader while the first still issues timestamps under its lease.
