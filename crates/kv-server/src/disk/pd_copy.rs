@@ -55,15 +55,16 @@ pub fn write_keyspaces(engine: &dyn Engine, keyspaces: Vec<KeyspacePolicy>) -> a
     if read_keyspaces(engine).is_ok_and(|stored| stored == keyspaces) {
         return Ok(());
     }
-    write(
-        engine,
-        keys::KEYSPACES,
-        &Policy {
-            keyspaces,
-            ..Policy::default()
-        },
-    )
-    .context("save the keyspaces")
+    let policy = Policy {
+        keyspaces,
+        ..Policy::default()
+    };
+    write(engine, keys::KEYSPACES, &policy).context("save the keyspaces")?;
+    tracing::info!(
+        count = policy.keyspaces.len(),
+        "saved the keyspaces that are limited or not enabled"
+    );
+    Ok(())
 }
 
 fn read<M: Message + Default>(engine: &dyn Engine, key: &[u8]) -> anyhow::Result<M> {

@@ -3,9 +3,7 @@
 use base::clock_map::{Jump, JumpCause};
 use base::{ClockMap, ClusterId, ClusterLevel, Ts, WallTime};
 use proto::ferrite_pd as record;
-use proto::ferrite_pd::command::Kind as Command;
-use proto::ferrite_tenant::{Adoption, Change, KeyspacePolicy, Policy, change};
-use proto::keyspacepb::KeyspaceMeta;
+use proto::ferrite_tenant::KeyspacePolicy;
 use proto::metapb::Region;
 use raftstore::log::LogPosition;
 pub use raftstore::unsafe_recovery::OFFLINE_IDS;
@@ -144,37 +142,15 @@ pub fn rebuild_from_store(member: MemberId, seen: Seen, max_peer_count: u32, now
         }],
         ..record::State::default()
     };
-    let state = with_keyspaces(state, seen.keyspaces, now);
+    let mut state = State::from_record(state);
+    state.restore_keyspaces(&seen.keyspaces, now);
+    let state = state.to_record();
     // The member registers its name and addresses once it leads.
     let me = record::Member {
         id: member.0,
         ..record::Member::default()
     };
     (!known.is_empty()).then(|| Stored::beginning(member, vec![me], vec![member.0], FOUNDING, state))
-}
-
-/// Adds the keyspaces with their quotas. One that was not enabled is disabled.
-fn with_keyspaces(record: record::State, keyspaces: Vec<KeyspacePolicy>, now: WallTime) -> record::State {
-    if keyspaces.is_empty() {
-        return record;
-    }
-    let meta = |keyspace: &KeyspacePolicy| KeyspaceMeta {
-        id: keyspace.id,
-        name: keyspace.name.clone(),
-        state: keyspace.state,
-        ..KeyspaceMeta::default()
-    };
-    let adoption = Adoption {
-        keyspaces: keyspaces.iter().map(meta).collect(),
-        policy: Some(Policy {
-            keyspaces,
-            ..Policy::default()
-        }),
-    };
-    let (mut state, kind) = (State::from_record(record), Some(change::Kind::Adopt(adoption)));
-    let adopted = state.apply(&Command::Tenants(Change { now_ms: now.0, kind }));
-    adopted.expect("PD has accepted these keyspaces before");
-    state.to_record()
 }
 
 /// Returns the large jumps as gaps. Otherwise GC would count them as age, and collect versions within their life time.
@@ -337,6 +313,26 @@ mod tests {
         assert_eq!(state.gc.lowest_gc_safe_point(), Ts(40));
         assert!(state.id_next > 500 && state.tso_bound_ms >= 9_000 + RECOVERY_SKIP_MS);
         assert_eq!(state.clock_map.jumps(), [recovery(9_000, 2_000)]);
+
+        let keyspaces = Vec::from_iter([(0, "DEFAULT", 0), (5, "a", 0), (6, "b", 1), (7, "c", 2), (8, "d", 3)].map(
+            |(id, name, state)| KeyspacePolicy {
+                id,
+                name: name.to_owned(),
+                state,
+                quota: (state == 0).then(|| proto::ferrite_tenant::Quota {
+                    gc_life_time_ms: 9,
+                    ..Default::default()
+                }),
+            },
+        ));
+        let limited = Seen {
+            keyspaces: keyspaces.clone(),
+            ..seen(vec![region(10, "", "", 1)])
+        };
+        let begun = rebuild_from_store(MemberId(1), limited, 3, WallTime(2_000)).expect("there is a region");
+        let state = State::from_record(begun.snapshot.state);
+        assert!(state.tenants.is_untouched() && state.gc.keyspaces.contains_key(&5));
+        assert_eq!((&state.tenants.keyspaces, state.tenants.version), (&keyspaces, 2_000));
 
         // The store remembers an earlier recovery, and has had no write since.
         let earlier = recovery(10_000, 10_000);

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use base::WallTime;
 use bytes::Bytes;
 use prost::Message;
 use proto::etcdserverpb::DeleteRangeRequest;
@@ -58,17 +59,50 @@ impl State {
             Kind::RevokeCertificates(request) => revoke_certificates(&mut policy, &request.revocations)?,
             Kind::PatchConfig(patch) => return Ok(Reply::Keyspaces(vec![self.keyspaces.patch_config(patch)?])),
         }
-        for limited in &policy.keyspaces {
-            // From this command on, the shared safe point must not pass the keyspace's own life time.
-            if limited.quota.is_some_and(|quota| quota.gc_life_time_ms > 0) && !self.gc.keyspaces.contains_key(&limited.id) {
-                self.gc.separate(limited.id);
-            }
-        }
+        self.separate_gc_scopes(&policy);
         policy.has_only_revocations = policy.is_untouched() && matches!(kind, Kind::RevokeCertificates(_));
         // A PD that is rebuilt without its data must still continue above the version that the stores hold.
         policy.version = change.now_ms.max(policy.version + 1);
         self.tenants = Arc::new(policy);
         Ok(Reply::Keyspaces(changed.into_iter().collect()))
+    }
+
+    /// Gives a rebuilt PD the keyspaces that a store remembers, with their states and quotas.
+    pub(crate) fn restore_keyspaces(&mut self, remembered: &[KeyspacePolicy], now: WallTime) {
+        let mut policy = Policy::default();
+        for KeyspacePolicy { id, name, state, quota } in remembered {
+            let request = CreateKeyspace {
+                name: name.clone(),
+                id: *id,
+                now_seconds: now.seconds(),
+                ..CreateKeyspace::default()
+            };
+            let existing = self.keyspaces.get(*id).cloned();
+            let mut keyspace = existing.or_else(|_| self.keyspaces.create(&request));
+            let steps = [KeyspaceState::Disabled, KeyspaceState::Archived, KeyspaceState::Tombstone];
+            for step in steps.into_iter().filter(|step| i32::from(*step) <= *state) {
+                keyspace = keyspace.and_then(|_| self.keyspaces.set_state(*id, step, now.seconds()));
+            }
+            // The lost PD has accepted the same changes.
+            if let Ok(keyspace) = keyspace {
+                update_keyspace(&mut policy, &keyspace, |_| quota.unwrap_or_default());
+            }
+        }
+        if !policy.keyspaces.is_empty() {
+            self.separate_gc_scopes(&policy);
+            // The policy still counts as untouched, so that a restore brings back the grants.
+            (policy.version, policy.has_only_revocations) = (now.0, true);
+            self.tenants = Arc::new(policy);
+        }
+    }
+
+    /// From now on, the shared safe point must not pass a keyspace's own life time.
+    fn separate_gc_scopes(&mut self, policy: &Policy) {
+        for limited in &policy.keyspaces {
+            if limited.quota.is_some_and(|quota| quota.gc_life_time_ms > 0) && !self.gc.keyspaces.contains_key(&limited.id) {
+                self.gc.separate(limited.id);
+            }
+        }
     }
 
     pub(crate) fn serving_stores(&self) -> impl Iterator<Item = &Store> {

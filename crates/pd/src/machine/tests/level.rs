@@ -69,6 +69,15 @@ fn only_a_new_cluster_starts_at_the_configured_level() {
 }
 
 #[test]
+fn backups_are_suspended_only_at_the_new_level() {
+    let mut bench = Bench::bootstrapped();
+    must_reject(&mut bench, Request::SuspendBackups, "level");
+    bench.must_ask(put_store(1, NEW));
+    bench.must_ask(raise(NEW));
+    bench.must_ask(Request::SuspendBackups);
+}
+
+#[test]
 fn the_level_rises_once_every_store_is_upgraded_or_removed() {
     let mut bench = Bench::bootstrapped();
     for id in [1, 2] {

@@ -144,6 +144,7 @@ fn a_rolled_back_store_does_not_vote_and_is_rebuilt() {
     cluster.nodes[1].kill();
     cluster.nodes[2].stop();
     roll_back(&dir);
+    cluster.nodes[2].accept_copy();
 
     cluster.nodes[2].start();
     cluster.nodes[3].start();
@@ -154,6 +155,103 @@ fn a_rolled_back_store_does_not_vote_and_is_rebuilt() {
     cluster.must_be_replicated();
     eventually(&cluster, "the new replica is complete", || are_equal().then_some(()));
     assert_eq!(retry_ctl(&cluster, "get k"), "newer\n");
+}
+
+/// Only the first node remembers that the second one has got further than its copy.
+fn with_copy_and_lagging_node() -> Cluster {
+    let mut cluster = with_data(&[Part::Both; 3]);
+    retry_ctl(&cluster, "region --compare");
+    cluster.nodes[2].kill();
+    cluster.nodes[1].stop();
+    take_snapshot(cluster.nodes[1].data_dir());
+    restart(&mut cluster.nodes[1]);
+    retry_ctl(&cluster, "put k newer");
+    cluster.nodes.iter_mut().for_each(Node::kill);
+    roll_back(cluster.nodes[1].data_dir());
+    cluster.nodes[1..].iter_mut().for_each(Node::start);
+    let waits = || cluster.nodes[1].log().contains("directory is a copy").then_some(());
+    eventually(&cluster, "the copy waits", waits);
+    cluster
+}
+
+#[test]
+fn a_copied_node_helps_to_serve_nothing_until_all_others_have_responded() {
+    let mut cluster = with_copy_and_lagging_node();
+    assert!(!cluster.ctl(&["get", "k", "--timeout", "4s"]).status.success());
+    cluster.nodes[0].start();
+    assert_eq!(retry_ctl(&cluster, "get k"), "newer\n");
+}
+
+#[test]
+fn an_operator_can_accept_a_copy_that_waits() {
+    let cluster = with_copy_and_lagging_node();
+    cluster.nodes[1].accept_copy();
+    assert_eq!(retry_ctl(&cluster, "get k"), "kept\n");
+}
+
+#[test]
+fn a_copy_of_the_whole_cluster_starts_with_paused_schedules() {
+    let mut cluster = with_data(&[Part::Both; 3]);
+    retry_ctl(&cluster, "backup schedule create daily --to far --every 1d");
+    let is_paused = |cluster: &Cluster| retry_ctl(cluster, "backup schedule").contains("paused");
+    for copies in [1, 3] {
+        assert!(!is_paused(&cluster));
+        cluster.nodes.iter_mut().for_each(Node::stop);
+        for node in &cluster.nodes[..copies] {
+            take_snapshot(node.data_dir());
+            roll_back(node.data_dir());
+        }
+        cluster.start_all();
+        assert_eq!(retry_ctl(&cluster, "get k"), "kept\n");
+    }
+    eventually(&cluster, "the schedule is paused", || is_paused(&cluster).then_some(()));
+}
+
+#[test]
+fn a_missing_volume_creates_no_second_cluster() {
+    let (mut cluster, root) = (with_data(&[Part::Both]), tempfile::tempdir().unwrap());
+    let (node, file) = (&mut cluster.nodes[0], root.path().join("cluster"));
+    node.stop();
+    node.add_args(&["--cluster-file", file.to_str().unwrap()]);
+    restart(node);
+    node.stop();
+    take_snapshot(node.data_dir());
+    node.wipe();
+    must_stop_with(node, "mount its volume");
+    std::fs::create_dir_all(node.data_dir()).unwrap();
+    roll_back(node.data_dir());
+    restart(node);
+    assert_eq!(retry_ctl(&cluster, "get k"), "kept\n");
+
+    cluster.nodes[0].stop();
+    cluster.nodes[0].wipe();
+    std::fs::remove_file(file).unwrap();
+    restart(&mut cluster.nodes[0]);
+    retry_ctl(&cluster, "put k new");
+}
+
+#[test]
+fn a_rebuilt_pd_pauses_gc_and_keeps_a_keyspace_disabled() {
+    let mut cluster = Cluster::start(&[Part::Both], &["--api-version", "v2"]);
+    retry_ctl(&cluster, "keyspace create shop");
+    retry_ctl(&cluster, "keyspace disable shop");
+    let (dir, is_disabled) = (cluster.nodes[0].data_dir().join("pd"), |cluster: &Cluster| {
+        retry_ctl(cluster, "keyspace")
+            .lines()
+            .any(|row| row.contains("shop") && row.contains("disabled"))
+    });
+    let node = &cluster.nodes[0];
+    eventually(&cluster, "the store has saved the state", || {
+        node.log().contains("saved the keyspaces").then_some(())
+    });
+    cluster.nodes[0].stop();
+    std::fs::remove_dir_all(dir).unwrap();
+    offline(&cluster, "found-pd", 0);
+    restart(&mut cluster.nodes[0]);
+    assert!(is_disabled(&cluster));
+    assert!(retry_ctl(&cluster, "gc").contains("found-pd"));
+    retry_ctl(&cluster, "gc remove found-pd");
+    assert!(!retry_ctl(&cluster, "gc").contains("found-pd"));
 }
 
 /// The store is killed in the run from which the copy was taken, so only its regular marks show the rollback.
@@ -180,6 +278,7 @@ fn another_store_notices_the_copy_of_a_running_store() {
     });
     cluster.nodes[2].kill();
     roll_back(&dir);
+    cluster.nodes[2].accept_copy();
 
     cluster.nodes[1].pause();
     restart(&mut cluster.nodes[2]);
