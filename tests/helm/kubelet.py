@@ -184,8 +184,14 @@ class Pod:
         fields |= {f"metadata.labels['{key}']": value for key, value in self.item["metadata"]["labels"].items()}
         env = {"KUBERNETES_SERVICE_PORT": str(PORT)}
         for variable in container["env"]:
-            source = variable.get("valueFrom")
-            env[variable["name"]] = fields[source["fieldRef"]["fieldPath"]] if source else expand(variable["value"], env)
+            match variable:
+                case {"valueFrom": {"fieldRef": {"fieldPath": field}}}:
+                    env[variable["name"]] = fields[field]
+                case {"valueFrom": {"configMapKeyRef": {"name": name, "key": key, "optional": True}}}:
+                    data = self.api.request("GET", f"{self.base}/configmaps/{name}").get("data", {})
+                    env |= {variable["name"]: data[key]} if key in data else {}
+                case _:
+                    env[variable["name"]] = expand(variable["value"], env)
         return env
 
 

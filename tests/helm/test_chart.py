@@ -55,6 +55,21 @@ class ChartTest(unittest.TestCase):
             hook = pod.exec("timeout", "60", "bash", "/run/ferrite/config/pre-stop.sh", "300")
             pod.process.send_signal(signal.SIGCONT)
             self.assertEqual(hook.returncode, 0, hook)
+        with self.step("an empty volume does not become a new cluster, also after an upgrade"):
+            run("helm", "upgrade", "one", CHART, "--wait", "--reuse-values")
+            data = self.kubelet.claim("default", "data-one-ferrite-0") / "data"
+            data.rename(self.directory / "unmounted")
+            self.crash([pod])
+            eventually("a new pod exits", lambda: self.kubelet.pods[pod.name] is not pod and self.kubelet.pods[pod.name].restarts)
+            pod = self.kubelet.pods[pod.name]
+            self.assertIn("/run/ferrite/tmp/cluster", pod.log.read_text())
+            pod.deleted.set()
+            eventually("the pod is replaced", lambda: self.kubelet.pods[pod.name] is not pod)
+            shutil.rmtree(data, ignore_errors=True)
+            (self.directory / "unmounted").rename(data)
+            pod = self.kubelet.pods[pod.name]
+            eventually("the pod is ready", lambda: pod.is_ready)
+            self.assertEqual(pod.exec("ferrite", "ctl", "get", "a").stdout, "1\n")
         with self.step("grow to three replicas"):
             run("helm", "upgrade", "one", CHART, "--wait", f"--timeout={TIMEOUT}s", "--reuse-values", "--set", "replicas=3")
 

@@ -102,7 +102,7 @@ pub struct ServerArgs {
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
     /// Record the cluster in this file, and never create another while it exists. Keep it outside the data volume.
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", env = "FERRITE_CLUSTER_FILE")]
     cluster_file: Option<PathBuf>,
     /// API version; cannot change after the first start [default: v1].
     #[arg(long, value_enum)]

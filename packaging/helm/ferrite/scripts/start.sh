@@ -6,11 +6,9 @@ trap 'exit 0' TERM
 
 # Prints the zone of the pod's machine. The volume remembers it, so that a pod also starts while the API server is down.
 zone() {
-  local account=/var/run/secrets/kubernetes.io/serviceaccount saved=/var/lib/ferrite/zone found
+  local saved=/var/lib/ferrite/zone found
   found=$(
-    curl --fail --silent --show-error --max-time 10 --cacert $account/ca.crt \
-      --header @<(printf 'Authorization: Bearer %s' "$(<$account/token)") \
-      "https://kubernetes.default.svc:$KUBERNETES_SERVICE_PORT/api/v1/nodes/$NODE_NAME" |
+    bash /run/ferrite/config/api.sh "nodes/$NODE_NAME" --max-time 10 |
       sed -n 's|.*"topology.kubernetes.io/zone": *"\([^"]*\)".*|\1|p'
   ) || true
   if [[ -n $found ]]; then
@@ -60,6 +58,10 @@ rm -f $marker
 # it. Pods of an earlier chart read this script too, and lack the variable.
 if [[ -n ${POD_IPS:-} ]]; then
   wait_until "$POD_HOST resolves to $POD_IPS" has_own_name
+fi
+
+if [[ -n ${CLUSTER_ID:-} ]]; then
+  echo "$CLUSTER_ID" >"$FERRITE_CLUSTER_FILE"
 fi
 
 labels=host=$NODE_NAME

@@ -28,7 +28,7 @@ spec:
         {{- end }}
     spec:
       {{- include "ferrite.pod" . | nindent 6 }}
-      automountServiceAccountToken: {{ .Values.placement.zones }}
+      automountServiceAccountToken: true
       # After the hook, the pod transfers its leaderships and waits for `server.drain`, which is at most a minute.
       terminationGracePeriodSeconds: {{ add .Values.safeToStopSeconds 120 }}
       {{- if .Values.placement.separateMachines }}
@@ -59,6 +59,9 @@ spec:
             - { name: FERRITE_CONFIG, value: /run/ferrite/config/ferrite.toml }
             - { name: PD_MEMBERS, value: {{ int .Values.pdMembers | quote }} }
             - { name: INITIAL_CLUSTER, value: {{ include "ferrite.initialCluster" . | quote }} }
+            - { name: FERRITE_CLUSTER_FILE, value: /run/ferrite/tmp/cluster }
+            - { name: CLUSTER_ID, valueFrom: { configMapKeyRef: { name: {{ include "ferrite.name" . }}-cluster, key: id, optional: true } } }
+            - { name: CLUSTER_ID_PATH, value: namespaces/{{ .Release.Namespace }}/configmaps/{{ include "ferrite.name" . }}-cluster }
             - { name: USE_ZONES, value: {{ quote .Values.placement.zones }} }
             {{- if not (hasKey (include "ferrite.options" .Values.config | fromJson) "server.entry-addr") }}
             - { name: ENTRY_ADDR, value: {{ printf "%s:2370" .Values.listenAddress | quote }} }
