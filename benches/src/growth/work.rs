@@ -19,6 +19,8 @@ use crate::database::{KEYSPACE, TIMEOUT, options, poll};
 const REQUESTS: u64 = 40;
 /// The keys of a batch or a scan.
 const ROWS: u64 = 20;
+/// The rows of each busy region that are overwritten while a store is away.
+const MISSED_ROWS: u64 = 1000;
 /// The 100 rows on which jobs work.
 const JOB_PREFIX: &str = "busy/1/row/000000";
 const SAFE_POINT_METRIC: &str = "ferrite_txn_gc_safe_point_timestamp_seconds";
@@ -53,6 +55,7 @@ pub enum Work {
     Failover,
     Restart,
     PdRestart,
+    CatchUp,
     FullBackup,
     ListBackups,
     Prune,
@@ -94,12 +97,12 @@ impl Work {
             },
             // A hibernated follower checks its membership now and then, and its leader reports to PD.
             Dimension::Regions if self == Work::Idle => matches!(count, Count::Messages | Count::Cpu),
-            // Each region elects a leader, or reports to PD.
-            Dimension::Regions => matches!(self, Work::Failover | Work::Restart | Work::PdRestart),
+            // Each region elects a leader, reports to PD, or starts.
+            Dimension::Regions => matches!(self, Work::Failover | Work::Restart | Work::PdRestart | Work::CatchUp),
             // Each store sends heartbeats, records the safe point, starts, or reconnects.
             Dimension::Stores => matches!(self, Work::Idle | Work::Gc | Work::Restart | Work::PdRestart),
             // A process loads each tenant's quota when it starts.
-            Dimension::Tenants => matches!(self, Work::Restart | Work::PdRestart),
+            Dimension::Tenants => matches!(self, Work::Restart | Work::PdRestart | Work::CatchUp),
             Dimension::Data | Dimension::Versions => false,
         }
     }
@@ -136,6 +139,7 @@ impl Work {
             Work::Failover => failover(subject).await,
             Work::Restart => restart(subject, 1..=subject.size.stores as usize).await,
             Work::PdRestart => restart(subject, 0..=0).await,
+            Work::CatchUp => catch_up(subject).await,
             Work::Gc => gc(subject).await,
             Work::FullBackup => jobs::backup(subject, "full").await,
             Work::ListBackups => jobs::list(subject).await,
@@ -446,6 +450,36 @@ async fn restart(subject: &mut Subject, nodes: std::ops::RangeInclusive<usize>) 
     let meter = Meter::start(&subject.database)?;
     subject.database.start_stopped().await?;
     serve_again(subject).await?;
+    meter.finish(&subject.database)
+}
+
+/// A follower of the first busy region misses some writes, and returns during further ones.
+async fn catch_up(subject: &mut Subject) -> Result<Counts> {
+    let overwrite = async |subject: &Subject, rows: u64| {
+        for (region, batch) in (0..rows / ROWS).flat_map(|batch| (0..BUSY_REGIONS).map(move |region| (region, batch))) {
+            let keys = (batch * ROWS..(batch + 1) * ROWS).map(|row| row_key(region, row));
+            subject.commit(keys, subject.run + batch, TxnOptions::default()).await?;
+        }
+        anyhow::Ok(())
+    };
+    let client = &subject.database.txn;
+    let found = client.pd().region(client.border(row_key(0, 0))).await?;
+    let peers = found.region.context("no region")?.peers;
+    let follower = peers
+        .iter()
+        .find(|peer| Some(**peer) != found.leader)
+        .context("no follower")?;
+    let is_follower = |store: &test_cluster::Node| store.store_id() == follower.store_id;
+    let position = subject.database.running_stores().position(is_follower);
+    subject.database.stop(1 + position.context("no such store")?).await?;
+    overwrite(subject, MISSED_ROWS).await?;
+
+    let meter = Meter::start(&subject.database)?;
+    subject.database.start_stopped().await?;
+    overwrite(subject, MISSED_ROWS / 10).await?;
+    subject.database.wait_until_replicated(None, TIMEOUT).await?;
+    subject.wait_until_hibernated().await?;
+    subject.wait_until_quiet().await?;
     meter.finish(&subject.database)
 }
 
