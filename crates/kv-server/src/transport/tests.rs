@@ -460,7 +460,12 @@ async fn a_snapshot_result_is_reported_even_if_the_transport_stops() {
     let reported = Arc::new(AtomicBool::new(false));
     let report = reported.clone();
     // Nothing accepts connections on the port, so the sender waits until the transport stops.
-    network.send_snapshot(message, key, false, Box::new(move |done| report.store(!done, Ordering::Release)));
+    network.send_snapshot(
+        message,
+        key,
+        false,
+        Box::new(move |done| report.store(!done, Ordering::Release)),
+    );
     network.stop();
     must("the failure is reported", || reported.load(Ordering::Acquire)).await;
 }
