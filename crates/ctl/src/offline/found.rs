@@ -75,7 +75,7 @@ pub fn found(
         .context("write the initial PD state")?;
     eprintln!("done: start this process first, with --role all, then the others");
     eprintln!(
-        "GC is paused until you run `ferrite ctl gc remove {}`",
+        "GC is paused until you run `ferrite ctl gc remove {} --yes`",
         recovery::REBUILT_BARRIER
     );
     Ok(true)

@@ -250,7 +250,7 @@ fn a_rebuilt_pd_pauses_gc_and_keeps_a_keyspace_disabled() {
     restart(&mut cluster.nodes[0]);
     assert!(is_disabled(&cluster));
     assert!(retry_ctl(&cluster, "gc").contains("found-pd"));
-    retry_ctl(&cluster, "gc remove found-pd");
+    retry_ctl(&cluster, "gc remove found-pd --yes");
     assert!(!retry_ctl(&cluster, "gc").contains("found-pd"));
 }
 
