@@ -9,14 +9,15 @@ mod responses;
 use std::time::Duration;
 
 pub use self::budget::{Budget, Reservation};
-pub use self::responses::{ResponseQuota, Share, Turn, counted, set_response_budget};
+pub use self::responses::{ResponseQuota, Share, Turn, counted, response_bytes_max, set_response_limits};
 
 /// The maximum length of a key as the client sends it. Range bounds are limited only by the message size.
 pub const KEY_BYTES_MAX: usize = 8 << 10;
 /// Keys and values in one response: several times the default size of a region, and within protobuf's limit of 2 GiB. A larger
-/// response fails, because clients would take a truncated one for the end of the region.
+/// response fails, because clients would take a truncated one for the end of the region. A small store has a
+/// [lower limit](response_bytes_max).
 pub const RESPONSE_BYTES_MAX: usize = 1 << 30;
-/// The largest and initial budget for responses that are being built or have not been sent. See [`set_response_budget`].
+/// The largest and initial budget for responses that are being built or have not been sent. See [`set_response_limits`].
 pub const RESPONSE_BUDGET_BYTES: usize = 1 << 30;
 /// Reads that wait for that memory. More are rejected as busy, so that they cannot take all of [`REQUESTS_MAX`].
 pub const RESPONSES_WAITING_MAX: usize = 4096;
@@ -40,7 +41,7 @@ pub const DEADLINE_MAX: Duration = Duration::from_secs(600);
 pub enum LimitExceeded {
     #[error("key of {0} bytes exceeds the limit of {max}", max = KEY_BYTES_MAX)]
     Key(usize),
-    #[error("response exceeds the limit of {max} bytes: request less data", max = RESPONSE_BYTES_MAX)]
+    #[error("response exceeds the limit of {max} bytes: request less data", max = response_bytes_max())]
     Answer,
     /// Unlike the others, this condition is transient. Clients receive `ServerIsBusy`.
     #[error("{RESPONSES_BUSY_REASON}")]

@@ -22,6 +22,8 @@ use super::{
 /// Responses up to this size are not counted, because a stream has at most about a thousand pending.
 const UNCOUNTED_BYTES: usize = 2 << 10;
 
+static BYTES_MAX: AtomicUsize = AtomicUsize::new(RESPONSE_BYTES_MAX);
+
 static PROCESS: LazyLock<Budget> = LazyLock::new(|| {
     let held = base::metrics::gauge(
         "ferrite_server_answer_bytes",
@@ -80,9 +82,16 @@ impl Budget {
     }
 }
 
-/// Sets the memory of all responses in the process, beyond which large responses wait. Call it before serving requests.
-pub fn set_response_budget(bytes: usize) {
-    PROCESS.bytes_max.store(bytes, Ordering::Relaxed);
+/// Sets the memory of all responses in the process, beyond which large responses wait, and the limit of one. Call it before
+/// serving requests.
+pub fn set_response_limits(budget_bytes: usize, bytes_max: usize) {
+    PROCESS.bytes_max.store(budget_bytes, Ordering::Relaxed);
+    BYTES_MAX.store(bytes_max, Ordering::Relaxed);
+}
+
+/// Returns the limit on the keys and values of one response.
+pub fn response_bytes_max() -> usize {
+    BYTES_MAX.load(Ordering::Relaxed)
 }
 
 /// The right to build one response that exceeds the budget, with [`ResponseQuota::beyond_budget`].
@@ -168,7 +177,7 @@ pub struct ResponseQuota {
 
 impl Default for ResponseQuota {
     fn default() -> ResponseQuota {
-        ResponseQuota::of(RESPONSE_BYTES_MAX)
+        ResponseQuota::of(response_bytes_max())
     }
 }
 

@@ -212,6 +212,8 @@ pub struct Config {
     pub bytes_max: u64,
     /// The size limit of one replicated write.
     pub write_bytes_max: u64,
+    /// The limit on the stored locks and values that one command returns.
+    pub response_bytes_max: u64,
     /// The maximum number of commands that wait for admission. Further commands are rejected as busy.
     pub queue_max: usize,
     /// How long a command waits for admission, or retries while a lower layer is busy, before it is rejected as busy.
@@ -240,6 +242,7 @@ impl Default for Config {
             commands_max: 8192,
             bytes_max: 128 << 20,
             write_bytes_max: 8 << 20,
+            response_bytes_max: 1 << 30,
             queue_max: 16384,
             busy_wait: Duration::from_millis(500),
             lock_wait_max: Duration::from_secs(1),

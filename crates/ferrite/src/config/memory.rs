@@ -5,9 +5,12 @@
 
 use base::ByteSize;
 use engine::Resources;
-use net::limits::RESPONSE_BUDGET_BYTES;
+use net::limits::{RESPONSE_BUDGET_BYTES, RESPONSE_BYTES_MAX};
 
 use super::{Config, ReadPoolConfig};
+
+/// Every store can return a few values of the largest size.
+const RESPONSE_LIMIT_MIN: ByteSize = ByteSize::mib(64);
 
 /// The smallest explicit `server.memory-limit`.
 pub(super) const LIMIT_MIN: ByteSize = ByteSize::mib(256);
@@ -29,6 +32,8 @@ pub struct MemoryBudgets {
     pub transport: ByteSize,
     /// Responses that clients have not read.
     pub responses: ByteSize,
+    /// The limit of one response. It is built and then encoded, so it takes twice its size.
+    pub response_max: ByteSize,
     /// Each of the two queues of change feeds: applied batches, and unsent events.
     pub feeds: ByteSize,
     /// The keys and values of running transactional commands.
@@ -101,6 +106,7 @@ impl Config {
             requests: ByteSize(bytes / 32),
             entries: ByteSize(bytes / 16),
             transport: ByteSize(bytes / 32),
+            response_max: ByteSize((resources.memory_bytes / 4).clamp(RESPONSE_LIMIT_MIN.0, RESPONSE_BYTES_MAX as u64)),
             responses: share(8, ByteSize(RESPONSE_BUDGET_BYTES as u64)),
             feeds: share(32, ByteSize::mib(512)).max(feeds_min),
             commands: share(32, ByteSize::mib(128)),
@@ -138,7 +144,7 @@ mod tests {
     fn a_store_of_one_gib_can_answer_with_a_whole_region() {
         let (budgets, region) = (budgets("", 2, 1024), Config::default().raft.region_max_size);
         assert_eq!(budgets.responses, ByteSize::mib(128));
-        assert!(budgets.read_pool.request_memory > region);
+        assert!(budgets.read_pool.request_memory > region && budgets.response_max > region);
         // The response is built and then encoded.
         assert!(budgets.total().0 + 2 * region.0 < budgets.limit.0);
     }

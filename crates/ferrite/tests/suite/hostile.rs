@@ -204,6 +204,28 @@ async fn the_response_budget_follows_the_memory_limit() {
     assert_eq!(served.kvs.len(), SCANNED);
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_small_store_rejects_a_response_that_its_memory_cannot_hold() {
+    let config = tempfile::NamedTempFile::new().expect("a temporary file");
+    std::fs::write(config.path(), "[server]\nmemory-limit = \"256MiB\"\n").expect("write");
+    let cluster = Cluster::one(&["--config", &config.path().display().to_string()]);
+    let (address, scan) = fill(&client_of(&cluster).await).await;
+    let mut store = TikvClient::new(connect(&address).await).max_decoding_message_size(usize::MAX);
+    let first = proto::kvrpcpb::RawScanRequest {
+        limit: 1,
+        ..scan.clone()
+    };
+    let key = store.raw_scan(first).await.expect("a pair").into_inner().kvs.remove(0).key;
+    let repeated = proto::kvrpcpb::RawBatchGetRequest {
+        context: scan.context,
+        keys: vec![key; 200],
+        ..Default::default()
+    };
+    let response = store.raw_batch_get(repeated).await.expect("a response").into_inner();
+    let error = response.region_error.expect("200 MiB do not fit");
+    assert!(error.message.contains("exceeds the limit of 67108864 bytes"), "{error:?}");
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn large_writes_wait_or_are_rejected_while_requests_have_used_up_their_memory() {
     use tonic::codegen::Service as _;

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use base::{Ts, codec, runtime};
 use bytes::{BufMut, Bytes, BytesMut};
 use engine::kv::{self, RegionSnapshot, SnapshotRef, view};
-use limits::{LimitExceeded, RESPONSE_BYTES_MAX, ResponseQuota};
+use limits::{LimitExceeded, ResponseQuota};
 use proto::batch::Pairs;
 use proto::kvrpcpb::{KeyRange, KvPair, LockInfo, MvccInfo};
 use txn::lock::Locked;
@@ -425,7 +425,7 @@ async fn history(call: &Call, snapshot: SnapshotRef, key: Key, memory: Option<Lo
         run_blocking_read(move || Ok(mvcc::history(&*snapshot, &key, bytes_max)?))
     };
     let history = match read(SMALL_HISTORY_BYTES).await? {
-        None => budget::run_beyond_budget(call.deadline, read(RESPONSE_BYTES_MAX)).await?,
+        None => budget::run_beyond_budget(call.deadline, read(limits::response_bytes_max())).await?,
         small => small,
     };
     let mut history = history.ok_or(LimitExceeded::Answer)?;

@@ -23,13 +23,13 @@ const CHANGE_BYTES: u64 = 24;
 const RECORD_BYTES: u64 = 64;
 /// An action may hold this much more than it was admitted with.
 const SLACK_BYTES: u64 = 4 << 10;
-/// No response can be larger.
-const KEPT_BYTES_MAX: u64 = 1 << 30;
 
 /// The source of further memory for an action.
 pub trait Allowance {
     /// The size limit of one write.
     fn write_bytes_max(&self) -> u64;
+    /// The size limit of one response.
+    fn response_bytes_max(&self) -> u64;
     /// Raises the action's memory to `bytes` beyond [`Command::memory_bytes`]. Returns false if the store has none.
     fn grow_to(&self, bytes: u64) -> bool;
 }
@@ -123,7 +123,7 @@ impl Action<'_> {
             let region = base::RegionId(self.input.snapshot.region().id);
             return Err(too_large(region, size.written, allowance.write_bytes_max()));
         }
-        if size.kept > KEPT_BYTES_MAX {
+        if size.kept > allowance.response_bytes_max() {
             let reason = "the locks and values of its keys exceed the limit of a response: send fewer keys at once";
             return Err(Error::Invalid { reason });
         }

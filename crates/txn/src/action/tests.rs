@@ -165,6 +165,10 @@ struct Store {
 struct Unlimited;
 
 impl super::Allowance for Unlimited {
+    fn response_bytes_max(&self) -> u64 {
+        u64::MAX
+    }
+
     fn write_bytes_max(&self) -> u64 {
         1 << 40
     }

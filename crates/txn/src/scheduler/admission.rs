@@ -48,6 +48,7 @@ impl Queue {
 pub struct Admission {
     commands_max: u64,
     bytes_max: u64,
+    pub(super) response_bytes_max: u64,
     queue_max: usize,
     /// The number and size of the admitted commands.
     used: AtomicU64,
@@ -109,6 +110,7 @@ impl Admission {
         Admission {
             commands_max: config.commands_max as u64,
             bytes_max: config.bytes_max,
+            response_bytes_max: config.response_bytes_max,
             queue_max: config.queue_max,
             used: AtomicU64::new(0),
             is_overdrawn: AtomicBool::new(false),

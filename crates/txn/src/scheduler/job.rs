@@ -141,6 +141,10 @@ impl Allowance for Growing<'_> {
         self.job.write_bytes_max
     }
 
+    fn response_bytes_max(&self) -> u64 {
+        self.job.shared.admission.response_bytes_max
+    }
+
     fn grow_to(&self, bytes: u64) -> bool {
         let mut growth = self.growth.borrow_mut();
         growth

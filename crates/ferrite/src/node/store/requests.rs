@@ -50,7 +50,7 @@ impl Requests {
         let leaders = Arc::new(LeaderStores::new(raft.clone(), link.clone(), dialer.clone()));
         let budgets = base.config.memory_budgets();
         log_budgets(&budgets);
-        net::limits::set_response_budget(budgets.responses.0 as usize);
+        net::limits::set_response_limits(budgets.responses.0 as usize, budgets.response_max.0 as usize);
         net::request_memory::set_budget(budgets.requests.0 as usize);
         let read_pool = Arc::new(ReadPool::new(budgets.read_pool.clone()));
         let scans = Scans::new(read_pool.clone(), disk_reader(base.config));
@@ -65,6 +65,7 @@ impl Requests {
             leaders: leaders.clone(),
             scheduler: scheduler::Config {
                 bytes_max: budgets.commands.0,
+                response_bytes_max: budgets.response_max.0,
                 write_bytes_max: base.config.raft.entry_max.0,
                 memory_lock_bytes_max: budgets.locks.0 as usize,
                 ..scheduler::Config::default()
