@@ -207,7 +207,7 @@ impl Peer {
         self.is_leader() && self.other_peers().any(|peer| self.lags(peer.id))
     }
 
-    fn lags(&self, follower: u64) -> bool {
+    pub(super) fn lags(&self, follower: u64) -> bool {
         let lags = |progress| self.needs_snapshot(progress) || position_of(progress) < self.lags.marks.0;
         self.is_leader() && !self.is_destroyed() && self.node.raft.prs().get(follower).is_some_and(lags)
     }

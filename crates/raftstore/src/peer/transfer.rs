@@ -114,6 +114,7 @@ impl Peer {
                 "the peer is too far behind"
             }
             Some(progress) if progress.state == ProgressState::Snapshot => "the peer is receiving a snapshot",
+            Some(_) if self.lags(to.0) => "the peer is catching up",
             Some(_) if self.rebuild.is_requested_by(to.0) => "the peer's replica must be rebuilt first",
             // The caller can try another peer at once.
             Some(_) if self.silence(now, to.0) >= self.config.election_timeout() / 2 => UNRESPONSIVE,

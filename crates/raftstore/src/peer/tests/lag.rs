@@ -190,3 +190,15 @@ fn a_turn_ends_if_its_snapshot_cannot_be_taken_and_a_late_one_is_ignored() {
     leader.lags = first;
     assert_eq!(leader.send_snapshot(), None);
 }
+
+#[test]
+fn a_lagging_follower_gets_no_leadership() {
+    let mut leader = Leader::new();
+    let (to, reply) = (PeerId(3), Box::new(drop));
+    drop(leader.step([Event::TransferLeader { to, reply }]));
+    leader.tick(1);
+    assert_eq!(
+        leader.peer.node.raft.lead_transferee, None,
+        "writes would wait for its replay"
+    );
+}
