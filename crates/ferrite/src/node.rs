@@ -26,8 +26,10 @@ use std::time::Duration;
 
 use anyhow::Context;
 use base::Timings;
+use dashboard::Obstacle;
 use futures::FutureExt;
 use kv_server::disk::data_dir::DataDir;
+use kv_server::disk::fingerprint::Fingerprint;
 use kv_server::pd_client;
 use net::descriptors::{self, Pools};
 use net::listen::{self, Listener};
@@ -200,6 +202,8 @@ impl Node {
         status: &Arc<Status>,
     ) -> anyhow::Result<Node> {
         let (encryption, has_pd) = (&status.encryption, ports.pd.is_some());
+        let is_copy = |part| Fingerprint::of(&data.path().join(part)).is_copy().unwrap_or(false);
+        status.readiness.set(Obstacle::Copy, is_copy("pd") || is_copy("store"));
         let mut store = None;
         if let Some(port) = ports.store {
             let prepared = PreparedStore::new(config, &data.path().join("store"), port, encryption).await;
@@ -239,6 +243,7 @@ impl Node {
             },
             None => None,
         };
+        status.readiness.set(Obstacle::Copy, false);
         let entry = ports.entry.map(|port| {
             let parts = (pd.as_ref(), store.as_ref());
             EntryPort::start(config, security, port, members, parts, status)

@@ -36,7 +36,7 @@ pub enum Error {
     #[error("there is no schedule {0}; see `ferrite ctl backup schedule`")]
     Unknown(String),
     #[error(
-        "schedule {0} is paused, because the cluster has started at new addresses. If it replaces the cluster at the old ones, run \
+        "schedule {0} is paused, because the cluster has started from a copy or at new addresses. If it replaces the original, run \
          `ferrite ctl backup schedule resume --moved`. In a copy, remove the schedule"
     )]
     Moved(String),

@@ -26,6 +26,8 @@ pub enum Obstacle {
     WithoutMasterKey,
     #[error("the {0} is starting")]
     Starting(&'static str),
+    #[error("its directory is a copy, so it waits for the nodes that its log names")]
+    Copy,
     #[error("the PD member has no leader")]
     MemberWithoutLeader,
     #[error("the store reaches no PD leader")]

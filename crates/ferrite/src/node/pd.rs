@@ -15,6 +15,7 @@ use std::time::Duration;
 use anyhow::Context;
 use base::{ClusterId, ClusterLevel, MonoTime};
 use dashboard::{Obstacle, Readiness};
+use futures::FutureExt as _;
 use kv_server::disk::fingerprint::Fingerprint;
 use kv_server::pd_client::StorePd;
 use net::listen::{self, Listener, Served};
@@ -53,6 +54,7 @@ pub struct PdNode {
     pd: Pd,
     listener: Listener,
     peer_listener: Option<Listener>,
+    fingerprint: Fingerprint,
     /// Background tasks that are aborted when the member stops, such as advancing the GC safe point and registering this member.
     tasks: Vec<JoinHandle<()>>,
 }
@@ -165,13 +167,13 @@ impl PdNode {
         let may_be_cut_off = config.server.role.has_store() && plan.is_none();
         let mut is_cut_off = false;
         tokio::select! {
-                    found = wait_for_leader(&handle) => found?,
-                    () = others_have_leader(&handle, dialer), if may_be_cut_off => {
-                        warn!("this PD member does not hear from the leader; the store starts through another member");
-                        status.readiness.set(Obstacle::MemberWithoutLeader, true);
-        is_cut_off = true;
-                    }
-                }
+            found = wait_for_leader(&handle) => found?,
+            () = others_have_leader(&handle, dialer), if may_be_cut_off => {
+                warn!("this PD member does not hear from the leader; the store starts through another member");
+                status.readiness.set(Obstacle::MemberWithoutLeader, true);
+                is_cut_off = true;
+            }
+        }
         if handle.status().removed {
             warn!("this PD member was removed; set server.role = \"store\" and pd.join to run only the store")
         } else {
@@ -180,11 +182,16 @@ impl PdNode {
         if config.writes_join_file {
             join_file::write(&config.server.data_dir, &handle.status().members).await;
         }
-        let settled = copy::settle(Fingerprint::of(dir), findings, handle.clone());
+        let fingerprint = Fingerprint::of(dir);
+        let (settled, renewals) = (
+            copy::settle(fingerprint.clone(), findings, handle.clone()),
+            fingerprint.clone().keep_renewed(),
+        );
         if findings.floor.is_reached_by(handle.progress().log_end) {
             settled.await;
+            tasks.push(tokio::spawn(renewals));
         } else {
-            tasks.push(tokio::spawn(settled));
+            tasks.push(tokio::spawn(settled.then(|()| renewals)));
         }
         register_status(&handle, &address, status);
         status.part_ready(PD);
@@ -202,6 +209,7 @@ impl PdNode {
             pd,
             listener,
             peer_listener,
+            fingerprint,
             tasks,
         })
     }
@@ -219,8 +227,15 @@ impl PdNode {
         let listeners = self.peer_listener.into_iter().chain([self.listener]);
         futures::future::join_all(listeners.map(|listener| listener.stop(drain))).await;
         // Dropping PD joins its threads, which finish their writes in flight.
-        let pd = self.pd;
-        let _joined = tokio::task::spawn_blocking(move || drop(pd)).await;
+        let (pd, fingerprint) = (self.pd, self.fingerprint);
+        let stop = move || {
+            drop(pd);
+            // A copy remains one until it has caught up.
+            if fingerprint.is_copy().is_ok_and(|is_copy| !is_copy) {
+                fingerprint.renew();
+            }
+        };
+        let _joined = tokio::task::spawn_blocking(stop).await;
     }
 }
 

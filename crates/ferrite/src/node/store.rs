@@ -29,6 +29,7 @@ use base::{ClusterId, StoreId};
 use engine::Resources;
 use kv_server::disk::data_dir::free_bytes;
 use kv_server::disk::disk_space::SpaceGuard;
+use kv_server::disk::fingerprint::Fingerprint;
 use kv_server::disk::migrate;
 use kv_server::service::Identity;
 use kv_server::tasks::clock::ClockFollower;
@@ -73,6 +74,7 @@ pub struct StoreNode {
     feeds: Arc<Feeds>,
     listener: Listener,
     space: Arc<SpaceGuard>,
+    fingerprint: Fingerprint,
     tasks: Tasks,
     _metrics: StoreMetrics,
 }
@@ -86,6 +88,7 @@ struct Base<'a> {
     disk: Disk,
     pd: PdConnection,
     registration: Registration,
+    fingerprint: Fingerprint,
     level: LevelFollower,
     clock: Arc<ClockFollower>,
 }
@@ -118,6 +121,7 @@ impl StoreNode {
             config,
             security,
             status,
+            fingerprint: Fingerprint::of(&prepared.dir),
             address: prepared.address,
             disk,
             pd,
@@ -146,6 +150,7 @@ impl StoreNode {
             feeds,
             listener,
             space: base.disk.guard,
+            fingerprint: base.fingerprint,
             tasks,
             _metrics: metrics,
         })
@@ -168,7 +173,9 @@ impl StoreNode {
         info!(leaders = raft.counts().1, "store is stopping");
         raft.begin_stop();
         self.space.close();
-        blocking(move || Ok(raft.stop()?)).await.context("stop the store")
+        blocking(move || Ok(raft.stop()?)).await.context("stop the store")?;
+        self.fingerprint.renew_unblocked().await;
+        Ok(())
     }
 }
 

@@ -53,7 +53,7 @@ pub fn apply(backups: &mut Backups, edit: &Edit, now_ms: u64) -> Result<(), Erro
         (Kind::SetPaused(is_paused), Some(schedule)) => set_paused(schedule, *is_paused, now_ms),
         (Kind::RunNow(_), Some(schedule)) if schedule.is_moved => {
             return Err(invalid(format!(
-                "schedule {name} is paused, because the cluster has started at new addresses: see `ferrite ctl status`"
+                "schedule {name} is paused, because the cluster has started from a copy or at new addresses: see `ferrite ctl status`"
             )));
         }
         (Kind::RunNow(_), Some(schedule)) if schedule.is_paused => {

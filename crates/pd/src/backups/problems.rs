@@ -49,7 +49,7 @@ pub fn problems<'a>(schedule: &'a Schedule, agents: &[Agent], now_ms: u64) -> Ve
     let mut found = Vec::new();
     let mut add = |kind, task, run, text| found.push(Problem { kind, task, run, text });
     if schedule.is_moved {
-        let text = "it is paused, because the cluster has started at new addresses".to_owned();
+        let text = "it is paused, because the cluster has started from a copy or at new addresses".to_owned();
         add(ProblemKind::Moved, None, None, text);
         return found;
     }

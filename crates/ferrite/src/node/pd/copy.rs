@@ -12,8 +12,6 @@ use proto::ferrite_pd::{HelloAnswer, Member};
 use tls::Dialer;
 use tracing::{info, warn};
 
-use crate::node::blocking;
-
 /// How long a new leader has to pause the backups.
 const SUSPEND_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -85,10 +83,5 @@ pub(super) async fn settle(fingerprint: Fingerprint, findings: Findings, handle:
     while !findings.floor.is_reached_by(handle.progress().log_end) {
         tokio::time::sleep(PAUSE).await;
     }
-    let renew = move || {
-        fingerprint.renew();
-        Ok(())
-    };
-    // This fails only during a shutdown.
-    drop(blocking(renew).await);
+    fingerprint.renew_unblocked().await;
 }

@@ -67,6 +67,7 @@ impl Tasks {
             watch_for_rollback(base),
             tokio::spawn(replication.old_stores.clone().recheck(link.clone())),
             tokio::spawn(feeds.clone().run()),
+            tokio::spawn(base.fingerprint.clone().keep_renewed()),
             tokio::spawn(base.level.clone().run()),
             tokio::spawn(base.clock.clone().run()),
             tokio::spawn(base.disk.encrypted.clone().maintain(base.status.clone())),

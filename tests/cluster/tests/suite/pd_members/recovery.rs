@@ -183,6 +183,22 @@ fn a_copied_node_helps_to_serve_nothing_until_all_others_have_responded() {
 }
 
 #[test]
+fn a_copy_of_a_running_node_is_noticed_if_it_overwrites_the_original() {
+    let mut cluster = with_data(&[Part::Both; 3]);
+    let files = ["pd", "store"].map(|part| cluster.nodes[1].data_dir().join(part).join("FINGERPRINT"));
+    let copies = files.each_ref().map(|file| std::fs::read(file).unwrap());
+    cluster.nodes[1].stop();
+    cluster.nodes.iter_mut().step_by(2).for_each(Node::kill);
+    for (file, copy) in files.iter().zip(copies) {
+        assert_ne!(std::fs::read(file).unwrap(), copy, "rsync would skip {file:?}");
+        std::fs::write(file, copy).unwrap();
+    }
+    cluster.nodes[1].start();
+    let waits = || cluster.nodes[1].log().contains("directory is a copy").then_some(());
+    eventually(&cluster, "the copy waits", waits);
+}
+
+#[test]
 fn an_operator_can_accept_a_copy_that_waits() {
     let cluster = with_copy_and_lagging_node();
     cluster.nodes[1].accept_copy();
