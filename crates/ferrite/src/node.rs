@@ -217,7 +217,7 @@ impl Node {
                 let checked = combined::prepare_store(config, security, &prepared, store).await;
                 checked.map_err(|error| with_advice(error, true))?;
             }
-            let member = PdNode::start(config, security, prepared, status).await?;
+            let member = PdNode::start(config, security, prepared, store.as_ref(), status).await?;
             let (config, cluster) = (config.clone(), member.handle().cluster());
             if cluster.is_some() {
                 blocking(move || cluster_file::write(&config, cluster)).await?;

@@ -316,7 +316,7 @@ async fn start_pd(
 ) -> anyhow::Result<PdNode> {
     let ports = PdPorts::bind(config, port)?;
     let prepared = PreparedPd::new(config, security, dir, ports, None, &status.encryption).await?;
-    PdNode::start(config, security, prepared, status).await
+    PdNode::start(config, security, prepared, None, status).await
 }
 
 /// Binds the default port on loopback. Uses a free port instead if `free` is set or the default is taken.

@@ -29,7 +29,9 @@ pub enum Error {
     #[error("store {store} is a tombstone")]
     StoreTombstone { store: StoreId },
     /// An unreachable store keeps its address, because it may return with its data.
-    #[error("address {address} belongs to store {store}; if its disk is lost: ferrite ctl store remove {store} --yes")]
+    #[error(
+        "address {address} belongs to store {store}; check that its volume is mounted, or if its disk is lost: ferrite ctl store remove {store} --yes"
+    )]
     AddressTaken { address: String, store: StoreId },
     /// A heartbeat has an outdated term or epoch.
     #[error("region {region} is stale: region {newer} is newer")]

@@ -62,7 +62,13 @@ fn check_pd(cluster: &Cluster, found: &mut Vec<Finding>) {
         found.push(Finding::new(NoStores));
     }
     let down = cluster.members.iter().filter(|member| !cluster.runs(&member.address));
-    found.extend(down.map(|member| Finding::on_node(PdMemberDown, &member.address, member.label())));
+    for member in down {
+        let mut text = member.label();
+        if cluster.write_state(&member.address).is_removed {
+            text += ", whose node runs a removed member until its directory `pd` is moved aside";
+        }
+        found.push(Finding::on_node(PdMemberDown, &member.address, text));
+    }
     let slow = cluster
         .members
         .iter()

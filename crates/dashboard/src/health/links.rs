@@ -46,12 +46,12 @@ pub struct Observations {
 }
 
 impl Cluster {
-    /// Returns true if the node responds to some member, or its process responds at another address.
+    /// Returns true if the node responds to some member, or its process responds at another address. A removed PD
+    /// member does not count.
     pub fn runs(&self, address: &str) -> bool {
-        self.responds(address) || {
-            let mut states = self.processes().map(|(.., report)| &report.state);
-            states.any(|state| state.writes.contains_key(address))
-        }
+        let mut states = self.processes().map(|(.., report)| &report.state);
+        let is_running = self.responds(address) || states.any(|state| state.writes.contains_key(address));
+        is_running && !self.write_state(address).is_removed
     }
 
     pub fn is_up(&self, store: &Store) -> bool {

@@ -24,6 +24,8 @@ pub struct WriteState {
     pub quarantined_replicas: usize,
     /// Replicas that have stopped because of a fork. A PD member counts as one.
     pub forked_replicas: usize,
+    /// The PD member was removed. If its address is still listed, that belongs to another member, which does not run.
+    pub is_removed: bool,
 }
 
 impl WriteState {
@@ -36,6 +38,7 @@ impl WriteState {
             is_disk_full: space != DiskSpace::Enough,
             quarantined_replicas: raft.quarantined_replicas(),
             forked_replicas: raft.forked_replicas(),
+            is_removed: false,
         }
     }
 
@@ -44,6 +47,7 @@ impl WriteState {
             is_disk_hung: pd.log_latency() >= MEMBER_HUNG_AFTER,
             is_disk_slow: pd.is_disk_slow(),
             forked_replicas: pd.is_forked().into(),
+            is_removed: pd.status().removed,
             ..WriteState::default()
         }
     }
@@ -51,6 +55,7 @@ impl WriteState {
     /// Returns why a quorum cannot rely on the node, to follow its name in a message.
     pub fn obstacle(&self) -> Option<&'static str> {
         let obstacles = [
+            (self.is_removed, "runs a member that was removed"),
             (self.is_disk_hung, "has a disk that does not complete writes"),
             (self.is_disk_full, "has a full disk"),
             (self.forked_replicas > 0, "is on one side of a fork"),

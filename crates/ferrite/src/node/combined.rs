@@ -3,6 +3,9 @@
 //! The only member of a group decides from its own state. A member of a larger group may have missed changes, so it asks the
 //! others. If they have no leader, the member must start before anyone can decide, because they may need its vote. The store
 //! checks again when it starts, so its own directory is safe in that case too.
+//!
+//! A member that joins has no vote, so it waits for the decision. Otherwise a node that boots without its volume would replace its
+//! own member, before the cluster rejects its store.
 
 use std::time::Duration;
 
@@ -11,11 +14,13 @@ use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use kv_server::pd_client::StorePd;
 use net::security::Security;
+use pd_server::peers::bootstrap::{LOG_EVERY, PAUSE};
 use tls::Dialer;
+use tracing::info;
 
-use super::is_tombstone;
 use super::pd::PreparedPd;
 use super::store::{ClusterView, PreparedStore, check_admission};
+use super::{is_tombstone, with_advice};
 use crate::config::Config;
 
 /// How long the leader of the other members has to describe the cluster.
@@ -31,10 +36,7 @@ pub async fn prepare_store(
     let (view, is_member_removed) = match pd.current_state() {
         Some(state) => (Some(ClusterView::of_state(state, store)), false),
         None => match connect(&pd.other_members(config), pd.cluster(), &security.dialer).await {
-            Some(link) => {
-                let asked = tokio::time::timeout(ASK_TIMEOUT, ClusterView::ask(&link, store)).await;
-                (asked.ok().and_then(Result::ok), pd.is_removed(&link.endpoints()))
-            }
+            Some(link) => (ask(&link, store).await, pd.is_removed(&link.endpoints())),
             None => (None, false),
         },
     };
@@ -46,6 +48,37 @@ pub async fn prepare_store(
         }
     }
     store.stage_upgrade(config).await
+}
+
+/// Waits until the leader of `members` has described the cluster, and fails if that rejects `store`.
+pub async fn wait_for_admission(
+    config: &Config,
+    security: &Security,
+    members: &[String],
+    store: &PreparedStore,
+) -> anyhow::Result<()> {
+    for round in 1_u32.. {
+        if let Some(link) = connect(members, store.cluster(), &security.dialer).await
+            && let Some(view) = ask(&link, store).await
+        {
+            return match check_admission(config, security, store, &view).await {
+                Err(error) if is_tombstone(&error) => Ok(()),
+                checked => checked.map_err(|error| with_advice(error, true)),
+            };
+        }
+        if round.is_multiple_of(LOG_EVERY) {
+            info!(?members, "waiting for a PD leader before this member joins");
+        }
+        tokio::time::sleep(PAUSE).await;
+    }
+    unreachable!("the loop never ends")
+}
+
+async fn ask(link: &StorePd, store: &PreparedStore) -> Option<ClusterView> {
+    tokio::time::timeout(ASK_TIMEOUT, ClusterView::ask(link, store))
+        .await
+        .ok()?
+        .ok()
 }
 
 /// Connects through whichever of `members` names a leader first.

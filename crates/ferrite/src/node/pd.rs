@@ -35,7 +35,7 @@ use tokio::task::JoinHandle;
 use tracing::{info, warn};
 
 pub use self::prepared::{PdPorts, PreparedPd};
-use super::{PD, blocking, exit_on_fatal_error, random_id};
+use super::{PD, PreparedStore, blocking, combined, exit_on_fatal_error, random_id};
 use crate::config::{Config, strip_scheme};
 use crate::encryption::{Encryption, Part};
 use crate::failure::Failure;
@@ -60,13 +60,16 @@ pub struct PdNode {
 }
 
 impl PdNode {
-    /// Starts the member from its data, or as a new member if there is none. Waits until PD has a leader.
+    /// Starts the member from its data, or as a new member if there is none. Waits until PD has a leader. `store` is that of the
+    /// same process.
     pub async fn start(
         config: &Config,
         security: &Security,
         prepared: PreparedPd,
+        store: Option<&PreparedStore>,
         status: &Arc<Status>,
     ) -> anyhow::Result<PdNode> {
+        let others = prepared.other_members(config);
         let PreparedPd {
             dir,
             ports,
@@ -136,6 +139,9 @@ impl PdNode {
         if needs_group {
             log = enter_group(log, config, cluster, &me, dialer).await?;
             peers.enter_group(log.stored().identity.clone());
+            if let Some(store) = store.filter(|_| log.stored().is_empty()) {
+                combined::wait_for_admission(config, security, &others, store).await?;
+            }
         }
         let group = log.stored().identity.group;
         let options = Options {

@@ -89,7 +89,7 @@ pub async fn initial_log(
             if cluster.is_some() || responses.iter().flat_map(|(_, response)| response).any(has_lost_data) {
                 warn!(
                     ?missing,
-                    "waiting for a PD member that has data; if all have lost it, run `ferrite ctl offline found-pd` on a store"
+                    "waiting for a PD member that has data; check that the volumes are mounted, or if all have lost it, run `ferrite ctl offline found-pd` on a store"
                 );
             } else {
                 info!(?missing, "waiting for the other PD members");

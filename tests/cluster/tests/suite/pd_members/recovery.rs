@@ -246,6 +246,48 @@ fn a_missing_volume_creates_no_second_cluster() {
     retry_ctl(&cluster, "put k new");
 }
 
+/// Stops the cluster, and starts its last node with an empty directory, and then the others.
+fn boot_without_a_volume(cluster: &mut Cluster) {
+    cluster.nodes.iter_mut().for_each(Node::stop);
+    let dir = cluster.nodes[2].data_dir();
+    std::fs::rename(dir, dir.with_extension("old")).unwrap();
+    cluster.nodes.iter_mut().rev().for_each(Node::start);
+}
+
+#[test]
+fn a_node_that_boots_without_its_volume_does_not_replace_its_member() {
+    let mut cluster = with_data(&[Part::Both; 3]);
+    let ids = |cluster: &Cluster| {
+        Vec::from_iter(
+            retry_ctl(cluster, "member")
+                .lines()
+                .map(|row| row.split(' ').next().map(str::to_owned)),
+        )
+    };
+    let before = ids(&cluster);
+    boot_without_a_volume(&mut cluster);
+    assert_eq!(cluster.nodes[2].must_exit().code(), Some(2));
+    assert!(cluster.nodes[2].log().contains("check that its volume is mounted"));
+    assert_eq!(ids(&cluster), before);
+}
+
+#[test]
+#[ignore = "slow: waits for elections, or for stores to count as down"]
+fn a_replaced_member_that_returns_does_not_count_as_up() {
+    let mut cluster = with_data(&[Part::Both, Part::Both, Part::Pd]);
+    boot_without_a_volume(&mut cluster);
+    cluster.nodes[2].must_be_ready();
+    cluster.nodes[2].kill();
+    roll_back(cluster.nodes[2].data_dir());
+    cluster.nodes[2].start();
+    let says = |args: &[&str], text| {
+        String::from_utf8_lossy(&cluster.ctl(args).stdout)
+            .contains(text)
+            .then_some(())
+    };
+    eventually(&cluster, "the status names it", || says(&["status"], "runs a removed member"));
+}
+
 #[test]
 fn a_rebuilt_pd_pauses_gc_and_keeps_a_keyspace_disabled() {
     let mut cluster = Cluster::start(&[Part::Both], &["--api-version", "v2"]);
