@@ -280,6 +280,8 @@ impl Agent {
         let process = self.report.lock().process;
         let writes = self.write_states();
         let lags = crate::Lag::by_store(self.stores().iter().flat_map(|store| store.raft.lags()));
+        let agreed = self.members.lock().values().next().map(pd::Handle::time);
+        let clock_error_ms = agreed.map(|agreed| WallTime::now().0 as i64 - agreed.0 as i64);
         let requests = self.requests.lock();
         NodeState {
             process,
@@ -289,6 +291,7 @@ impl Agent {
             queued_regions: gauges.queued_regions,
             lags,
             writes,
+            clock_error_ms,
             are_requests_failing: requests.are_failing(),
             are_requests_slow: requests.are_slow(),
             is_master_key_lost: gauges.is_master_key_lost,

@@ -8,7 +8,8 @@ use pd::etcd::ORDINARY_BYTES_MAX;
 
 use super::Condition::{self, *};
 use super::{Finding, NAMES_MAX, lag, links, zones};
-use crate::collector::{Cluster, FAILURES_MAX};
+use crate::agent::Report;
+use crate::collector::{Cluster, FAILURES_MAX, Node};
 use crate::topology::Store;
 
 /// PD starts to move replicas away at 15%.
@@ -348,8 +349,12 @@ fn check_encryption(cluster: &Cluster, found: &mut Vec<Finding>) {
 }
 
 fn check_clocks(cluster: &Cluster, found: &mut Vec<Finding>) {
-    // The collector's own clock may be the wrong one.
-    let mut offsets: Vec<i64> = cluster.processes().map(|(_, node, _)| node.clock_offset_ms).collect();
+    // The collector's own clock may be the wrong one. PD's time is the reference, or else the clocks of the majority.
+    let of_pd = |(_, node, report): (_, &Node, &Report)| Some(node.clock_offset_ms.saturating_sub(report.state.clock_error_ms?));
+    let mut offsets: Vec<i64> = cluster.processes().filter_map(of_pd).collect();
+    if offsets.is_empty() {
+        offsets.extend(cluster.processes().map(|(_, node, _)| node.clock_offset_ms));
+    }
     offsets.sort_unstable();
     let median = offsets.get(offsets.len() / 2).copied().unwrap_or_default();
     for (address, node, report) in cluster.processes() {

@@ -78,6 +78,8 @@ pub struct NodeState {
     pub lags: BTreeMap<u64, Lag>,
     /// By the address of the store or PD member.
     pub writes: BTreeMap<String, WriteState>,
+    /// How far the clock is ahead of the time that PD acts on. `None` without a PD member.
+    pub clock_error_ms: Option<i64>,
     pub are_requests_failing: bool,
     pub are_requests_slow: bool,
     /// The process could not start again.

@@ -394,6 +394,13 @@ fn collector_with_a_wrong_clock_blames_itself() {
 }
 
 #[test]
+fn a_clock_is_compared_with_the_time_of_pd() {
+    let mut cluster = healthy(1);
+    node(&mut cluster, 0).report.as_mut().unwrap().state.clock_error_ms = Some(7000);
+    assert!(cluster.health().reasons[0].message.contains("db-0 (+7.0 s)"));
+}
+
+#[test]
 fn outage_of_a_zone_is_one_reason() {
     let mut cluster = healthy(100);
     (1..=33).for_each(|id| node(&mut cluster, id).failures = 2);
