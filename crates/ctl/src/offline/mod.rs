@@ -20,6 +20,7 @@ use base::{ByteSize, ClusterId, RegionId, StoreId};
 use engine::Engine;
 use engine::staging::DirStaging;
 use kv_server::disk::data_dir::{self, DataDir};
+use kv_server::disk::migrate::Staged;
 use raftstore::log::{EngineLog, RaftLog};
 use raftstore::offline::{self, Facts};
 use raftstore::snapshot::FileSnapshots;
@@ -148,6 +149,8 @@ pub(super) struct Disk {
     log: Arc<EngineLog>,
     snapshots: Arc<FileSnapshots>,
     staging: Arc<DirStaging>,
+    /// The upgraded copy of an old engine, which a command that only reads deletes again.
+    _staged: Option<Staged>,
     /// Declared last, so that the lock is released last.
     _held: DataDir,
 }
@@ -157,10 +160,16 @@ impl Disk {
         let data = store_dir(dir)?;
         let held = hold(dir)?;
         let files = engine::disk::Disk::with_keyring(&data, keys.of_store(&data)?);
-        kv_server::disk::migrate::upgrade(&data, &config.engine)?;
+        let mut staged = kv_server::disk::migrate::stage(&data, &config.engine)?;
         let engine = match access {
-            Access::Read => engine::open_read_only(&files, &data.join("engine"))?,
-            Access::Write => engine::open_on(&files, &data.join("engine"), &config.engine)?,
+            Access::Read => {
+                let dir = staged.as_ref().map_or_else(|| data.join("engine"), Staged::engine_dir);
+                engine::open_read_only(&files, &dir)?
+            }
+            Access::Write => {
+                staged.take().map_or(Ok(()), Staged::commit)?;
+                engine::open_on(&files, &data.join("engine"), &config.engine)?
+            }
         };
         kv_server::disk::migrate::run(&*engine, &data)?;
         let log = EngineLog::open(&data.join("raft-log"), &config.raft_log, Box::new(end_process))?;
@@ -175,6 +184,7 @@ impl Disk {
             log: Arc::new(log.with_keyring(files.keyring().clone())),
             snapshots: Arc::new(snapshots),
             staging: Arc::new(staging),
+            _staged: staged,
             _held: held,
         })
     }

@@ -206,3 +206,14 @@ fn lineages_are_read() {
     let starts = r#""term-starts":[[7,51,6,5005638234055944576],[6,6,5,3188179674665303975]]"#;
     assert!(String::from_iter(report.split_whitespace()).contains(starts), "{report}");
 }
+
+#[test]
+fn an_offline_check_leaves_the_oldest_engine_as_it_is() {
+    let cluster = stopped_node("plain");
+    let dir = cluster.nodes[0].data_dir();
+    tar("-xzf", "0.1.0", "v2", dir);
+    ctl(ferrite(), &cluster, &["offline", "check", dir.to_str().unwrap()], "");
+    let format = std::fs::read_to_string(dir.join("store/engine/FORMAT")).unwrap();
+    assert!(format.starts_with("ferrite engine 1 "), "{format}");
+    assert!(!dir.join("store/engine.upgrading").exists());
+}

@@ -56,6 +56,10 @@ pub fn stage(dir: &Path, config: &EngineConfig) -> anyhow::Result<Option<Staged>
 }
 
 impl Staged {
+    pub fn engine_dir(&self) -> PathBuf {
+        self.dir.join(COPY)
+    }
+
     /// Replaces the original with the copy.
     pub fn commit(self) -> anyhow::Result<()> {
         let [original, copy, replaced] = [ENGINE, COPY, REPLACED].map(|name| self.dir.join(name));
