@@ -56,7 +56,8 @@ impl Pem {
         match read {
             Err(source) => Err(Error::Read { file, source }),
             Ok(length) if length as u64 > FILE_MAX => Err(Error::TooLarge { file }),
-            Ok(_) => Ok(bytes.into()),
+            // Some editors begin a file with a byte order mark.
+            Ok(_) => Ok(bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&bytes).into()),
         }
     }
 
@@ -184,5 +185,21 @@ impl fmt::Debug for Pem {
             Pem::File(path) => write!(f, "{:?}", hide_path(path)),
             Pem::Text(text) => write!(f, "text({} bytes)", text.len()),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_byte_order_mark_hides_no_certificate() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(
+            &file,
+            "\u{feff}-----BEGIN CERTIFICATE-----\r\nAAAA\r\n-----END CERTIFICATE-----\r\n",
+        )
+        .unwrap();
+        assert_eq!(Pem::from(file.path()).certificates().unwrap().len(), 1);
     }
 }
