@@ -105,7 +105,10 @@ impl Survey {
 
 impl Node {
     async fn probe(client: &Client, name: String, address: String) -> Node {
-        let levels = Levels::ask(client, &address).await;
+        let levels = match address.as_str() {
+            "" => Err(Error::unavailable("it has not started with this release at a known address")),
+            address => Levels::ask(client, address).await,
+        };
         Node { name, address, levels }
     }
 }

@@ -143,7 +143,7 @@ impl Router {
                 }
                 let error = Error::Region {
                     region: region.meta.id,
-                    message: format!("store {id} has not started since the cluster moved to new addresses"),
+                    message: format!("store {id} has not started since the cluster was upgraded or moved to new addresses"),
                 };
                 call.pause(Cause::Unreachable, 0, error).await?;
                 return Ok(None);

@@ -83,6 +83,7 @@ impl Node {
             }
         };
         Some(match &self.part {
+            Part::Store(id) if self.address.is_empty() => format!("store {id} {problem}"),
             Part::Store(id) => format!("store {id} ({}) {problem}", self.address),
             Part::RemovedStore(id) => format!("store {id} was removed"),
             Part::Member { name, .. } => format!("PD member {name} ({}) {problem}", self.address),

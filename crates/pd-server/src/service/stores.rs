@@ -35,7 +35,7 @@ pub(super) async fn wait_for_addresses(handle: &Handle, header: Option<&RequestH
         && let Some(store) = awaited_store(&views, id)
     {
         if MonoTime::now() >= deadline {
-            let reason = format!("store {store} has not started since the cluster moved to new addresses");
+            let reason = format!("store {store} has not started since the cluster was upgraded or moved to new addresses");
             return Err(Status::unavailable(reason));
         }
         runtime::sleep(PAUSE).await;
