@@ -153,7 +153,7 @@ async fn memory_of_unread_responses_is_bounded() {
     assert_eq!(served.kvs.len(), SCANNED);
     must_hold(&cluster, 0..=0).await;
 
-    // A stream that is not read runs only the gets of its next few messages. Small responses also count against the budget.
+    // The responses of a stream that is not read count against the budget, small ones too.
     client.put("middling", vec![0; 60 << 10]).await.expect("put");
     let large: fn(usize) -> String = |number| format!("large{:02}", number % SCANNED);
     for (key, streams, message_bytes) in [(large, 12, MIB), (|_| "middling".into(), 200, BATCH_RESPONSE_BYTES)] {
@@ -161,9 +161,8 @@ async fn memory_of_unread_responses_is_bounded() {
         for _ in 0..streams {
             unread.push(batched.batch_commands(gets(&scan, key)).await.expect("its headers come"));
         }
-        // On the POSIX path, these gets wait for another thread as cold ones do, so all of them start before any size is known.
-        let of_waiting_gets = if platform::IS_LINUX { 0 } else { RESPONSE_BUDGET_BYTES };
-        let most = streams * 4 * message_bytes + of_waiting_gets;
+        // The kernel may have evicted the values. Gets that wait for the disk all start before any size is known.
+        let most = streams * 4 * message_bytes + RESPONSE_BUDGET_BYTES;
         must_hold(&cluster, streams * message_bytes * 3 / 4..=most).await;
         drop(unread);
         must_hold(&cluster, 0..=0).await;

@@ -78,6 +78,21 @@ async fn large_values_of_batched_gets_are_sent_in_several_messages() {
     assert_eq!(ids, [&[0, 1][..], &[2, 3], &[4, 5], &[6]]);
 }
 
+#[tokio::test]
+async fn a_stream_that_is_not_read_runs_only_the_gets_of_its_next_message() {
+    let store = Fixture::new(V1);
+    store.put("k", &"v".repeat(net::limits::BATCH_RESPONSE_BYTES)).await;
+    let commands = (0..256).map(|id| (id, get("k"))).collect();
+    let mut answers = batch_stream(store.service.handlers.clone(), futures::stream::iter([Ok(message(commands))]));
+    let first = answers.next().await.expect("an answer").expect("ends well");
+    assert_eq!(first.request_ids, [0]);
+
+    store.put("k", "later").await;
+    let rest = answers.next().await.expect("an answer").expect("ends well");
+    let ran_later = |answer: &Option<Answer>| matches!(answer, Some(Answer::RawGet(get)) if get.value == "later");
+    assert_eq!(rest.responses.iter().filter(|answer| ran_later(&answer.cmd)).count(), 255);
+}
+
 /// Each get in a batch has its own result, which depends on its key, column family and region.
 #[tokio::test]
 async fn batched_gets_fail_independently() {
