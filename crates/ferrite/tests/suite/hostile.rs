@@ -144,10 +144,14 @@ async fn memory_of_unread_responses_is_bounded() {
         "{error:?}"
     );
     client.put("small", vec![0; 1000]).await.expect("put");
-    let mut answers = other.batch_commands(gets(&scan, |_| "small".into())).await.expect("begins");
-    let answers = answers.get_mut().message().await.expect("ends well").expect("is answered");
+    let mut messages = other.batch_commands(gets(&scan, |_| "small".into())).await.expect("begins");
     let is_served = |answer: &Answer| matches!(&answer.cmd, Some(Told::RawGet(get)) if get.value.len() == 1000);
-    assert_eq!(answers.responses.iter().filter(|answer| is_served(answer)).count(), 256);
+    let mut served = 0;
+    // Gets that wait for the region's lease or for the disk are answered in several messages.
+    while let Some(message) = messages.get_mut().message().await.expect("ends well") {
+        served += message.responses.iter().filter(|answer| is_served(answer)).count();
+    }
+    assert_eq!(served, 256);
     drop((abandoned, unread));
     let served = patient.await.expect("no panic").expect("it gets its turn").into_inner();
     assert_eq!(served.kvs.len(), SCANNED);
