@@ -26,7 +26,7 @@ jobs:
     timeout-minutes: 360
     container:
       # The version is `rust-version` of Cargo.toml.
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       # The fault tests create namespaces, firewalls and loop devices, and need a process 1 that reaps orphans.
       options: --privileged --init --volume /dev:/dev
     defaults:
@@ -41,6 +41,19 @@ jobs:
       - uses: mamba-org/setup-micromamba@v2
         with:
           init-shell: none
+      - name: Install the toolchains that are newer than Debian's
+        run: |
+          micromamba create --quiet --yes --prefix /usr/local/toolchains --override-channels --channel conda-forge \
+            python=3.15 go-nocgo=1.27 openjdk=25 maven=3.10 nodejs=26 cmake=4.4 gcc=16 gxx=16
+          micromamba clean --quiet --yes --all
+          # These compilers must use the system's headers and libraries.
+          for program in cc gcc c++ g++; do
+            printf '#!/bin/sh\nexec /usr/local/toolchains/bin/x86_64-conda-linux-gnu-%s --sysroot=/ "$@"\n' "$program" \
+              >"/usr/local/bin/$program"
+            chmod +x "/usr/local/bin/$program"
+            rm -f "/usr/local/toolchains/bin/$program"
+          done
+          echo /usr/local/toolchains/bin >>"$GITHUB_PATH"
       - name: Prepare Rust and git
         run: |
           rustup component add clippy rustfmt

@@ -4,7 +4,7 @@
 #   cmake -S bindings/cpp -B build -DFERRITE_LIBRARY_DIR=$PWD/target/release && cmake --build build && cmake --install build --prefix /usr/local
 #
 # To use it: find_package(ferrite-client REQUIRED); target_link_libraries(app ferrite::client)
-cmake_minimum_required(VERSION 3.20)
+cmake_minimum_required(VERSION 4.4)
 project(ferrite-client VERSION 0.7.0 LANGUAGES CXX)
 include(GNUInstallDirs)
 include(CMakePackageConfigHelpers)
@@ -18,7 +18,7 @@ endif()
 find_package(Threads REQUIRED)
 add_library(client INTERFACE)
 add_library(ferrite::client ALIAS client)
-target_compile_features(client INTERFACE cxx_std_20)
+target_compile_features(client INTERFACE cxx_std_23)
 target_include_directories(client INTERFACE
   $<BUILD_INTERFACE:${CMAKE_CURRENT_SOURCE_DIR}/include>
   $<BUILD_INTERFACE:${CMAKE_CURRENT_SOURCE_DIR}/../c/include>

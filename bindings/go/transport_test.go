@@ -1,8 +1,6 @@
-//go:build go1.25
-
 package ferrite
 
-// Tests how a call divides its time. They run on the simulated clock of testing/synctest, which Go 1.24 lacks.
+// Tests how a call divides its time. They run on the simulated clock of testing/synctest.
 
 import (
 	"bufio"

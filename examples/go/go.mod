@@ -1,6 +1,6 @@
 module booking
 
-go 1.24.0
+go 1.27.0
 
 require ferrite v0.0.0
 

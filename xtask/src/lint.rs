@@ -20,12 +20,12 @@ use crate::{system, tools, workspace};
 pub struct Args {}
 
 const EXEMPT: &str = include_str!("../lint/exempt.txt");
-/// eslint 10 does not run on Node 18, which Debian 12 has.
+/// typescript-eslint does not support TypeScript 7.
 const TYPESCRIPT_TOOLS: [&str; 4] = [
-    "eslint@9.39.1",
-    "typescript-eslint@8.75.0",
-    "typescript@5.9",
-    "@types/node@20",
+    "eslint@10.17.0",
+    "typescript-eslint@8.80.0",
+    "typescript@6.0",
+    "@types/node@26",
 ];
 
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -128,14 +128,14 @@ fn eslint(paths: &[&str]) -> Result<Outcome> {
 fn tsc(paths: &[&str]) -> Result<Outcome> {
     let modules = tools::npm("typescript", &TYPESCRIPT_TOOLS)?.join("node_modules");
     let mut tsc = in_root(modules.join(".bin/tsc"));
-    tsc.args(["--noEmit", "--strict", "--target", "es2022", "--module", "nodenext"]);
+    tsc.args(["--noEmit", "--strict", "--target", "es2025", "--module", "nodenext"]);
     tsc.args(["--allowJs", "--checkJs"]);
     stage::run(tsc.arg("--typeRoots").arg(modules.join("@types")).args(paths))
 }
 
 fn go_vet(paths: &[&str]) -> Result<Outcome> {
     let go = tools::go()?;
-    let unformatted = stage::output(in_root(go.with_file_name("gofmt")).arg("-l").args(paths))?;
+    let unformatted = stage::output(in_root("gofmt").arg("-l").args(paths))?;
     ensure!(unformatted.is_empty(), "run gofmt -w on:\n{unformatted}");
     let packages: BTreeSet<&Path> = paths.iter().filter_map(|path| Path::new(path).parent()).collect();
     for package in packages {

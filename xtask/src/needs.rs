@@ -5,14 +5,16 @@ use crate::workspace::CLUSTER_TESTS;
 /// A program name or an absolute path, and the Debian package that provides it.
 pub type Need = (&'static str, &'static str);
 
-/// A program, the flag that prints its version, and the oldest version that works. Debian 12 satisfies all of them.
+/// A program, the flag that prints its version, and the oldest version that works. conda-forge has those that Debian lacks.
 pub const MINIMUM_VERSIONS: &[(&str, &str, &str)] = &[
-    ("cmake", "--version", "3.16"),
-    ("g++", "-dumpversion", "11"),
-    ("javac", "--version", "17"),
+    ("cmake", "--version", "4.4"),
+    ("g++", "-dumpversion", "16"),
+    ("go", "version", "1.27"),
+    ("javac", "--version", "25"),
+    ("mvn", "--version", "3.10"),
     ("nasm", "-v", "2.14"),
-    ("node", "--version", "18.18"),
-    ("python3", "--version", "3.10"),
+    ("node", "--version", "26"),
+    ("python3", "--version", "3.15"),
 ];
 
 /// Debian ships Python without this module, so the interpreter's presence is not enough.

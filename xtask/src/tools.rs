@@ -10,11 +10,9 @@ use anyhow::{Context, Result, ensure};
 
 use crate::{needs, stage, system, workspace};
 
-/// The version that our `go.mod` files require.
-const GO_VERSION: &str = "1.26.8";
-pub const MYPY: &str = "mypy==2.4.1";
+pub const MYPY: &str = "mypy==2.5.0";
 pub const PYTEST: &str = "pytest==9.2.0";
-pub const RUFF: &str = "ruff==0.17.5";
+pub const RUFF: &str = "ruff==0.17.9";
 pub const TWINE: &str = "twine==7.0.0";
 pub const WHEEL: &str = "wheel==0.48.0";
 
@@ -64,9 +62,15 @@ pub fn conda_prefix(name: &str, spec: &str) -> Result<PathBuf> {
 
 /// Returns the `bin` directory of a virtual environment with `requirements`, given in the format of `requirements.txt`.
 pub fn python(name: &str, requirements: &str) -> Result<PathBuf> {
-    let dir = cached(name, requirements, |dir| {
-        system::ensure_with(&[needs::VENV])?;
-        stage::must(Command::new("python3").args(["-m", "venv"]).arg(dir))?;
+    python_with(Path::new("python3"), name, requirements)
+}
+
+/// Like [`python`], for another interpreter.
+pub fn python_with(interpreter: &Path, name: &str, requirements: &str) -> Result<PathBuf> {
+    system::ensure_with(&[needs::VENV])?;
+    let version = stage::output(Command::new(interpreter).arg("--version"))? + requirements;
+    let dir = cached(name, &version, |dir| {
+        stage::must(Command::new(interpreter).args(["-m", "venv"]).arg(dir))?;
         let file = dir.join("requirements.txt");
         fs::write(&file, requirements)?;
         let mut pip = Command::new(dir.join("bin/pip"));
@@ -87,9 +91,9 @@ pub fn npm(name: &str, packages: &[&str]) -> Result<PathBuf> {
     })
 }
 
-/// Returns a jar with JUnit 5 and its console launcher.
+/// Returns a jar with JUnit and its console launcher.
 pub fn junit() -> Result<PathBuf> {
-    let artifact = "org.junit.platform:junit-platform-console-standalone:1.14.5";
+    let artifact = "org.junit.platform:junit-platform-console-standalone:6.1.3";
     let dir = cached("junit", artifact, |dir| {
         fs::create_dir_all(dir)?;
         let mut mvn = Command::new("mvn");
@@ -97,7 +101,7 @@ pub fn junit() -> Result<PathBuf> {
             "-B",
             "-ntp",
             "-q",
-            "org.apache.maven.plugins:maven-dependency-plugin:3.8.1:copy",
+            "org.apache.maven.plugins:maven-dependency-plugin:3.11.0:copy",
         ]);
         mvn.arg(format!("-Dartifact={artifact}")).arg("-Dmdep.stripVersion=true");
         stage::must(mvn.arg(format!("-DoutputDirectory={}", dir.display())).current_dir(dir))
@@ -136,25 +140,7 @@ pub fn lychee() -> Result<PathBuf> {
 /// Returns a `go` that builds our Go modules.
 pub fn go() -> Result<PathBuf> {
     system::ensure_with(&[needs::GO])?;
-    // From 1.21 on, Go downloads the toolchain that a module requires.
-    if system::version_in(&stage::output(Command::new("go").arg("version"))?) >= vec![1, 21] {
-        return Ok("go".into());
-    }
-    Ok(cached("go", GO_VERSION, download_go)?.join("bin/go"))
-}
-
-/// Downloads a toolchain as newer versions of Go do: as a module, which the checksum database verifies.
-fn download_go(dir: &Path) -> Result<()> {
-    let architecture = stage::output(Command::new("go").args(["env", "GOHOSTARCH"]))?;
-    let module = format!("golang.org/toolchain@v0.0.1-go{GO_VERSION}.linux-{}", architecture.trim());
-    let modules = workspace::empty_dir(dir.with_extension("download"))?;
-    let mut download = Command::new("go");
-    download.args(["mod", "download", "-modcacherw", &module]);
-    stage::must(download.env("GOMODCACHE", &modules).current_dir(&modules))?;
-    fs::rename(modules.join(module), dir)?;
-    fs::remove_dir_all(modules)?;
-    // A module's archive has no file modes.
-    stage::must(Command::new("chmod").args(["-R", "+x", "bin", "pkg/tool"]).current_dir(dir))
+    Ok("go".into())
 }
 
 /// Installs the S3 server of the backup tests. [`workspace::configure`] passes its path to them. Debian 12's rclone lacks

@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable, Generator, Iterable, Mapping
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Literal, NamedTuple, TypedDict, TypeVar, overload
+from typing import Any, Literal, NamedTuple, Self, TypeVar, TypedDict, Unpack, overload
 
 from . import _native as extension
 from .batches import Applied, Check, Entry, Mutation
@@ -16,9 +16,6 @@ from .leases import Lease, LeaseStart
 from .runs import Outcome, Run, RunOptions
 from .watch import Watch
 from .writes import Activity, Commit, Tracked
-
-if TYPE_CHECKING:
-    from typing_extensions import Self, Unpack
 
 T = TypeVar("T")
 Pair = tuple[bytes, bytes]

@@ -7,7 +7,7 @@ import inspect
 import os
 from collections.abc import Callable, Iterable, Iterator
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any, Literal, TypeVar, overload
+from typing import Any, Literal, Self, TypeVar, Unpack, overload
 
 from . import codec
 from .batches import Check, Mutation, exact_batch
@@ -17,9 +17,6 @@ from .forks import PerProcess
 from .results import Applied, Change, ChangeBatch, Entry, V, decode_applied
 from .runs import Outcome, RunOptions
 from .views import Lock, Reader, Transaction, Watch
-
-if TYPE_CHECKING:
-    from typing_extensions import Self, Unpack  # noqa: UP035 - Python 3.10 lacks them
 
 __all__ = ["Applied", "Change", "ChangeBatch", "Database", "Entry", "Lock", "Reader", "Transaction", "Watch", "open"]
 

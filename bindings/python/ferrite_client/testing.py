@@ -8,10 +8,7 @@ import os
 import secrets
 import selectors
 import subprocess
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:
-    from typing_extensions import Self  # noqa: UP035 - Python 3.10 lacks it
+from typing import Self
 
 __all__ = ["ThrowawayServer"]
 

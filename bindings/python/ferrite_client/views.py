@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any, Generic
+from typing import Any, Generic, Self
 
 from . import batches, clients, codec, forks, leases, watch
 from .codec import Key, Value
@@ -19,9 +19,6 @@ from .results import (
     decode_entry,
     decode_value,
 )
-
-if TYPE_CHECKING:
-    from typing_extensions import Self  # noqa: UP035 - Python 3.10 lacks it
 
 # Programs and pickles of 0.5.0 look for the results here.
 __all__ = ["Applied", "Change", "ChangeBatch", "Entry", "Lock", "Reader", "Transaction", "V", "Watch"]

@@ -4,15 +4,12 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Iterator
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Literal, NamedTuple
+from typing import Any, Literal, NamedTuple, Self
 
 from ._native import Watch as NativeWatch
 from .batches import SnapshotTs, value_ts_of
 from .calls import Call
 from .errors import ClosedError
-
-if TYPE_CHECKING:
-    from typing_extensions import Self  # noqa: UP035 - Python 3.10 lacks it
 
 
 class _ChangeFields(NamedTuple):

@@ -70,8 +70,7 @@ class Activity:
 
     def readers(self) -> list[asyncio.Task[Any] | None]:
         """Returns the tasks that wait for a read and have not been cancelled, and None for each blocking read."""
-        # Python 3.10 lacks `cancelling`.
-        return [task for call, task in self.in_flight.copy().items() if call.is_read and not getattr(task, "cancelling", int)()]
+        return [task for call, task in self.in_flight.copy().items() if call.is_read and not (task and task.cancelling())]
 
     def acknowledge(self) -> None:
         """Lets the commit succeed without the rejected writes whose errors the program has seen."""

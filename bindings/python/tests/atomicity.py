@@ -17,7 +17,7 @@ async def outcome_of(call: Awaitable[Any]) -> str:
         await call
     except FerriteError as error:
         return error.kind
-    except (asyncio.CancelledError, asyncio.TimeoutError):  # noqa: UP041 - it is no alias in Python 3.10
+    except (asyncio.CancelledError, TimeoutError):
         return "cancelled"
     return "ok"
 

@@ -185,8 +185,8 @@ pub fn compile(profile: Profile, language: Language, source: &Path, program: &Pa
     let (bindings, library) = (workspace::root().join("bindings"), library(profile.into(), "ferrite_client"));
     let libraries = library.parent().context("a library has a directory")?.display().to_string();
     let (compiler, standard) = match language {
-        Language::C => ("cc", "-std=c11"),
-        _ => ("g++", "-std=c++20"),
+        Language::C => ("cc", "-std=c23"),
+        _ => ("g++", "-std=c++23"),
     };
     let mut command = Command::new(compiler);
     // Optimizing C++ takes longer than the tests run.
@@ -198,8 +198,6 @@ pub fn compile(profile: Profile, language: Language, source: &Path, program: &Pa
         "-Wextra",
         "-Werror",
     ]);
-    // GCC 12 wrongly warns about the destructor of an empty `optional`.
-    command.arg("-Wno-maybe-uninitialized");
     for include in ["c/include", "cpp/include"] {
         command.arg("-I").arg(bindings.join(include));
     }
@@ -262,7 +260,7 @@ pub fn javac(folders: &[&Path], class_path: &Path, to: &Path) -> Result<()> {
     std::fs::create_dir_all(to)?;
     let mut command = Command::new("javac");
     command
-        .args(["--release", "17", "-Xlint:all", "-Werror", "-cp"])
+        .args(["--release", "25", "-Xlint:all", "-Werror", "-cp"])
         .arg(class_path);
     command.arg("-d").arg(to);
     for folder in folders {

@@ -17,10 +17,10 @@ use crate::{npm, stage, tools};
 /// `pyproject.toml` says the same, for an installation from source.
 const WHEEL: Wheel = Wheel {
     name: "ferrite_client",
-    metadata: "Summary: Client for Ferrite and TiKV: raw key-value operations and transactions\nRequires-Python: >=3.10\n",
+    metadata: "Summary: Client for Ferrite and TiKV: raw key-value operations and transactions\nRequires-Python: >=3.15\n",
     readme: "bindings/python/README.md",
     contents: Contents::Client,
-    python: "cp310-abi3",
+    python: "cp315-abi3",
     entry_points: "[pytest11]\nferrite = ferrite_client.pytest_plugin\n",
 };
 
@@ -174,7 +174,7 @@ fn cpp(package: &Path, sandbox: &Path) -> Result<Command> {
 }
 
 /// A user's minimal CMake project.
-const CMAKE: &str = "cmake_minimum_required(VERSION 3.20)\nproject(first LANGUAGES CXX)\nfind_package(ferrite-client REQUIRED)\n\
+const CMAKE: &str = "cmake_minimum_required(VERSION 4.4)\nproject(first LANGUAGES CXX)\nfind_package(ferrite-client REQUIRED)\n\
                      add_executable(first first.cpp)\ntarget_link_libraries(first ferrite::client)\n";
 
 fn python(package: &Path, sandbox: &Path) -> Result<Command> {

@@ -33,7 +33,7 @@ pub fn tsc(modules: &Path, profile: Profile) -> Command {
     let mut command = Command::new("node");
     command.arg(modules.join("typescript/bin/tsc"));
     command.args([
-        "--noEmit", "--strict", "--target", "es2022", "--module", "nodenext", "--types", "node",
+        "--noEmit", "--strict", "--target", "es2025", "--module", "nodenext", "--types", "node",
     ]);
     command.arg("--typeRoots").arg(modules.join("@types"));
     command.args(["types.ts", "open-types.ts"].map(|file| languages::out(profile).join("node/tests").join(file)));

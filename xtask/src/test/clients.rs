@@ -80,7 +80,7 @@ pub fn redis_short(report: &mut Report) {
 
 /// Installs job queues and locks. Returns the command that runs them through two cache proxies, and kills proxies and a store.
 pub fn redis_libraries() -> Result<Command> {
-    let modules = tools::npm("bullmq", &["bullmq@6.9.0", "ioredis@6.2.0"])?.join("node_modules");
+    let modules = tools::npm("bullmq", &["bullmq@6.9.14", "ioredis@6.2.0"])?.join("node_modules");
     let mut pytest = python("ecosystem/redis")?;
     pytest
         .args(["-m", "pytest", "-v", "-p", "no:cacheprovider"])
@@ -206,9 +206,17 @@ pub fn in_suite(suite: &str, program: impl AsRef<OsStr>) -> Command {
     command
 }
 
-/// Returns an interpreter that has the packages in the suite's `requirements.txt`.
+/// Returns an interpreter that has the packages in the suite's `requirements.txt`, and the version in its `.python-version`.
 pub fn python(suite: &str) -> Result<Command> {
     let path = suite_dir(suite).join("requirements.txt");
     let requirements = std::fs::read_to_string(&path).with_context(|| format!("read {}", path.display()))?;
-    Ok(in_suite(suite, tools::python(suite, &requirements)?.join("python")))
+    let version = path.with_file_name(".python-version");
+    let interpreter = if version.exists() {
+        let spec = format!("python={}", std::fs::read_to_string(version)?.trim());
+        tools::conda_prefix(&format!("{suite}-interpreter"), &spec)?.join("bin/python3")
+    } else {
+        "python3".into()
+    };
+    let bin = tools::python_with(&interpreter, suite, &requirements)?;
+    Ok(in_suite(suite, bin.join("python")))
 }

@@ -10,8 +10,7 @@ use crate::stage::{self, Outcome, Report};
 use crate::workspace::{self, Profile};
 use crate::{needs, system, tools};
 
-/// The last version that runs on Node 18, which Debian 12 has.
-const PLAYWRIGHT: &str = "playwright-core@1.61.1";
+const PLAYWRIGHT: &str = "playwright-core@1.66.1";
 
 pub fn build_and_run(report: &mut Report) -> Result<()> {
     install()?;

@@ -21,7 +21,7 @@ fn built() -> PathBuf {
 fn compile(dir: &Path, libraries: &[&str]) -> PathBuf {
     let program = dir.join(format!("abi{}", libraries.len()));
     let mut command = Command::new(std::env::var_os("CC").unwrap_or_else(|| "cc".into()));
-    command.args(["-std=c11", "-Wall", "-Wextra", "-Werror", "-O1", "-I"]);
+    command.args(["-std=c23", "-Wall", "-Wextra", "-Werror", "-O1", "-I"]);
     command
         .arg(package_dir().join("include"))
         .arg(package_dir().join("tests/abi.c"))

@@ -108,7 +108,7 @@ public:
     using failed::failed;
 };
 
-/// A value or an error, like C++23's std::expected.
+/// A value or an error. Unlike std::expected, it throws the error as `failed`.
 template <class T>
 class [[nodiscard]] result {
 public:

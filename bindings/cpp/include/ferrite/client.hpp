@@ -1,4 +1,4 @@
-// TiKV's API in C++20, as a header-only wrapper of the C interface (ferrite_client.h). New programs use <ferrite/database.hpp>.
+// TiKV's API in C++23, as a header-only wrapper of the C interface (ferrite_client.h). New programs use <ferrite/database.hpp>.
 //
 // Each request starts immediately and returns a call<T>. get() blocks for its result<T>, and co_await suspends for it. A
 // coroutine is resumed on a thread of the library and must not block there: get() fails instead. Arguments are copied before

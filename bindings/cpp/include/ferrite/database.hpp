@@ -1,4 +1,4 @@
-// The recommended C++20 API: ferrite::open() returns a database. It is a header-only wrapper of ferrite_open().
+// The recommended C++23 API: ferrite::open() returns a database. It is a header-only wrapper of ferrite_open().
 //
 // Each request starts immediately and returns a call<T>. get() blocks for its result<T>, and co_await suspends for it. A
 // coroutine is resumed on a thread of the library and must not block there. Arguments are copied before the function returns.

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any, Literal, TypeVar, cast, overload
+from typing import Any, Literal, Self, TypeVar, Unpack, cast, overload
 
 from .. import _native, clients, codec
 from ..batches import Check, Mutation, exact_batch
@@ -17,9 +17,6 @@ from ..runs import Outcome, RunOptions
 from .coroutines import Opening, opening
 from .transaction import Transaction, run_attempts
 from .views import Lock, Reader, Watch
-
-if TYPE_CHECKING:
-    from typing_extensions import Self, Unpack  # noqa: UP035 - Python 3.10 lacks them
 
 T = TypeVar("T")
 

@@ -11,7 +11,7 @@ import contextlib
 import inspect
 from collections.abc import Awaitable, Callable, Coroutine
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any, Self, TypeVar
 
 from .. import codec
 from .._native import Txn
@@ -21,9 +21,6 @@ from ..errors import ConfigurationError, FerriteError
 from ..results import V, decode_value
 from .coroutines import Observed
 from .views import Lock, Reader, Scan, tracked
-
-if TYPE_CHECKING:
-    from typing_extensions import Self  # noqa: UP035 - Python 3.10 lacks it
 
 T = TypeVar("T")
 

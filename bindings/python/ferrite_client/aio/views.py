@@ -5,16 +5,13 @@ from __future__ import annotations
 import functools
 from collections import deque
 from collections.abc import Callable, Coroutine, Iterable
-from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast
+from typing import Any, Generic, Self, TypeVar, cast
 
 from .. import _native, batches, calls, codec, forks, leases, watch
 from ..calls import Call
 from ..codec import Key
 from ..errors import ClosedError
 from ..results import ChangeBatch, Entry, V, decode_batch, decode_entry, decode_value
-
-if TYPE_CHECKING:
-    from typing_extensions import Self  # noqa: UP035 - Python 3.10 lacks it
 
 T = TypeVar("T")
 Method = TypeVar("Method", bound=Callable[..., Coroutine[Any, Any, Any]])

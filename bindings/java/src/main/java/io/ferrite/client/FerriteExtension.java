@@ -8,7 +8,7 @@ import org.junit.jupiter.api.extension.ParameterResolutionException;
 import org.junit.jupiter.api.extension.ParameterResolver;
 
 /**
- * A JUnit 5 extension that gives each test an empty database, as a parameter of type {@link ThrowawayServer}. A test shares the
+ * A JUnit extension that gives each test an empty database, as a parameter of type {@link ThrowawayServer}. A test shares the
  * server with its {@code @BeforeEach} and {@code @AfterEach} methods. Only this class requires JUnit on the class path.
  */
 public final class FerriteExtension implements ParameterResolver, AfterEachCallback {
