@@ -10,7 +10,7 @@ use anyhow::{Context, Result, ensure};
 use base::apply::{decode_counter, encode_counter};
 use bytes::Bytes;
 use client::{Applied, Check, ClientOptions, Isolation, Mutation, TxnClient, TxnOptions};
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::SmallRng;
 
 use crate::cluster::Cluster;

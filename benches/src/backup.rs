@@ -14,7 +14,7 @@ use bytes::Bytes;
 use client::{ClientOptions, Pair, RawClient};
 use futures::future::try_join_all;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tempfile::TempDir;
 use tokio::process::{Child, Command};
 

@@ -13,7 +13,7 @@ use bytes::Bytes;
 use clap::ValueEnum;
 use engine::{Batch, Cf, Engine, EngineConfig, LsmEngine, MemEngine};
 use rand::rngs::SmallRng;
-use rand::{Rng as _, RngCore as _, SeedableRng as _};
+use rand::{Rng as _, RngExt as _, SeedableRng as _};
 use serde_json::{Map, Value};
 
 use crate::report::{Origin, Table};

@@ -4,7 +4,7 @@ use std::fmt::Write as _;
 
 use bytes::Bytes;
 use rand::rngs::StdRng;
-use rand::{Rng, RngCore, SeedableRng};
+use rand::{Rng, RngExt, SeedableRng};
 
 /// Large enough that the values of a block or of a batch rarely overlap, and that a dictionary holds only a thousandth of it.
 const POOL_BYTES: usize = 16 << 20;

@@ -2,7 +2,7 @@
 
 use std::io::Write as _;
 
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::SmallRng;
 
 pub const KEYS: u32 = 10_000;

@@ -8,7 +8,7 @@ use anyhow::{Context, Result};
 use base::MonoTime;
 use futures::future::try_join_all;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tokio::time::MissedTickBehavior;
 
 use super::rows::Rows;

@@ -11,7 +11,7 @@ use client::{
 use futures::future::try_join_all;
 use futures::{TryStreamExt, try_join};
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 /// The prefix at which the second region starts.
 pub const SECOND_REGION: &str = "m/";

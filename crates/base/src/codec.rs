@@ -31,12 +31,11 @@ pub fn encoded_len(key_len: usize) -> usize {
 /// Encodes `key`, appending to `out`.
 pub fn encode_bytes_to(key: &[u8], out: &mut Vec<u8>) {
     out.reserve(encoded_len(key.len()));
-    let mut groups = key.chunks_exact(GROUP);
-    for group in &mut groups {
+    let (groups, rest) = key.as_chunks::<GROUP>();
+    for group in groups {
         out.extend_from_slice(group);
         out.push(MARKER_FULL);
     }
-    let rest = groups.remainder();
     out.extend_from_slice(rest);
     out.resize(out.len() + GROUP - rest.len(), 0);
     out.push(MARKER_FULL - (GROUP - rest.len()) as u8);
@@ -72,7 +71,7 @@ pub fn decode_bytes(bytes: &[u8]) -> Result<(Vec<u8>, usize), Error> {
 
 /// The length of the encoded key at the front of `bytes`, if there is one.
 pub fn encoded_prefix_len(bytes: &[u8]) -> Option<usize> {
-    let mut groups = bytes.chunks_exact(GROUP + 1).enumerate();
+    let mut groups = bytes.as_chunks::<{ GROUP + 1 }>().0.iter().enumerate();
     let (number, last) = groups.find(|(_, group)| group[GROUP] != MARKER_FULL)?;
     let data_len = GROUP.checked_sub((MARKER_FULL - last[GROUP]) as usize)?;
     let is_padded = last[data_len..GROUP].iter().all(|&byte| byte == 0);

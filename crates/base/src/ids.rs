@@ -23,11 +23,26 @@ macro_rules! id {
     };
 }
 
-id!(/** A cluster. It is chosen at random at bootstrap, and checked on every request. */ ClusterId);
-id!(/** One key range `[start, end)`. */ RegionId);
-id!(/** One replica of a region. An ID is never reused. */ PeerId);
-id!(/** One server process with its data. */ StoreId);
-id!(/** A timestamp of the TSO: 46 bits of milliseconds since 1970, 18 bits of counter. */ Ts);
+id!(
+    /** A cluster. It is chosen at random at bootstrap, and checked on every request. */
+    ClusterId
+);
+id!(
+    /** One key range `[start, end)`. */
+    RegionId
+);
+id!(
+    /** One replica of a region. An ID is never reused. */
+    PeerId
+);
+id!(
+    /** One server process with its data. */
+    StoreId
+);
+id!(
+    /** A timestamp of the TSO: 46 bits of milliseconds since 1970, 18 bits of counter. */
+    Ts
+);
 
 impl Ts {
     /// The greatest timestamp. Reads at it see the latest versions.

@@ -17,8 +17,8 @@ use std::time::Duration;
 
 use futures::FutureExt;
 use futures::future::{BoxFuture, Either, RemoteHandle, select};
-use rand::rngs::OsRng;
-use rand::{RngCore, TryRngCore};
+use rand::Rng;
+use rand::rngs::SysRng;
 use tokio::runtime::Handle;
 
 pub use self::virtual_clock::VirtualClock;
@@ -121,7 +121,10 @@ pub fn wall() -> WallTime {
 
 /// Returns a number for IDs and tokens, but not for keys. It comes from the kernel, so two clones of a process get different ones.
 pub fn random() -> u64 {
-    simulator().map_or_else(|| OsRng.unwrap_err().next_u64(), |simulator| simulator.random())
+    simulator().map_or_else(
+        || rand::rand_core::UnwrapErr(SysRng).next_u64(),
+        |simulator| simulator.random(),
+    )
 }
 
 pub fn sleep(span: Duration) -> impl Future<Output = ()> {

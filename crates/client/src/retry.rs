@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use base::MonoTime;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 /// The reason for a retry. Each cause has its own exponential backoff.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

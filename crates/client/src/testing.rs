@@ -17,8 +17,6 @@ use std::os::unix::net::UnixStream;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use rand::rngs::SmallRng;
-use rand::{RngCore, SeedableRng};
 use rustix::process::{Pid, Signal, kill_process};
 
 /// How long a server may take to start or to stop on an overloaded machine.
@@ -93,7 +91,7 @@ impl ThrowawayServer {
         ThrowawayServer {
             _process: process,
             endpoint,
-            prefix: format!("test-{:016x}/", SmallRng::from_os_rng().next_u64()),
+            prefix: format!("test-{:016x}/", base::runtime::random()),
         }
     }
 }

@@ -55,7 +55,7 @@ impl Histogram {
 
     fn add_metric(&mut self, metric: &Metric) {
         let histogram = metric.get_histogram();
-        let cumulative = histogram.get_bucket().iter().map(|bucket| bucket.get_cumulative_count());
+        let cumulative = histogram.get_bucket().iter().map(|bucket| bucket.cumulative_count());
         let cumulative: Vec<u64> = [0]
             .into_iter()
             .chain(cumulative)
@@ -149,10 +149,10 @@ pub fn read(families: &[MetricFamily]) -> (Counters, Gauges) {
     let (mut counters, mut gauges) = (Counters::default(), Gauges::default());
     for family in families {
         for metric in family.get_metric() {
-            let label = metric.get_label().first().map_or("", |label| label.get_value());
+            let label = metric.get_label().first().map_or("", |label| label.value());
             let has_word = |words: &[&str]| words.iter().any(|word| label.contains(word));
             let (count, level) = (metric.get_counter().get_value(), metric.get_gauge().get_value());
-            match family.get_name() {
+            match family.name() {
                 "ferrite_server_request_seconds" if has_word(&CONTROL_WORDS) => {}
                 "ferrite_server_request_seconds" if has_word(&READ_WORDS) => counters.reads.add_metric(metric),
                 "ferrite_server_request_seconds" => {
@@ -184,7 +184,7 @@ pub fn read(families: &[MetricFamily]) -> (Counters, Gauges) {
                 "ferrite_txn_flashback_steps_total" => gauges.flashback_steps = count as u64,
                 "ferrite_pd_tso_seconds" => counters.timestamps.add_metric(metric),
                 "ferrite_engine_cache_lookups_total" if label == "block" => {
-                    if metric.get_label().iter().any(|label| label.get_value() == "hit") {
+                    if metric.get_label().iter().any(|label| label.value() == "hit") {
                         counters.cache_hits += count
                     } else {
                         counters.cache_misses += count

@@ -129,7 +129,7 @@ impl Disk {
     pub fn reserve_within(&self, free_bytes: u64, bytes: u64, keep_free: u64) -> io::Result<Reservation> {
         let available = free_bytes.checked_sub(keep_free).ok_or(ErrorKind::StorageFull)?;
         let add = |reserved: u64| reserved.checked_add(bytes).filter(|total| *total <= available);
-        match self.0.reserved_bytes.fetch_update(Relaxed, Relaxed, add) {
+        match self.0.reserved_bytes.try_update(Relaxed, Relaxed, add) {
             Ok(_) => Ok(Reservation {
                 disk: self.clone(),
                 bytes,
@@ -185,7 +185,7 @@ impl Disk {
     /// through [`Disk::write`]. Without an injected fault it does nothing.
     pub fn charge(&self, bytes: u64) -> io::Result<()> {
         let subtract = |free: u64| free.checked_sub(bytes).filter(|_| free != NOT_INJECTED);
-        match self.0.injected_free_bytes.fetch_update(Relaxed, Relaxed, subtract) {
+        match self.0.injected_free_bytes.try_update(Relaxed, Relaxed, subtract) {
             Ok(_) | Err(NOT_INJECTED) => Ok(()),
             Err(_) => Err(Errno::NOSPC.into()),
         }

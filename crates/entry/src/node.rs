@@ -137,7 +137,7 @@ impl Node {
     pub fn enqueue(self: &Arc<Node>, framed: Vec<u8>) -> Result<Bytes, Failure> {
         let bytes_max = self.queued_max.load(Ordering::Relaxed);
         let add = |queued: usize| (queued < bytes_max).then_some(queued + framed.len());
-        let added = self.queued.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add);
+        let added = self.queued.try_update(Ordering::Relaxed, Ordering::Relaxed, add);
         added.map_err(|_| Failure::Busy)?;
         let node = self.clone();
         Ok(Bytes::from_owner(Queued { framed, node }))

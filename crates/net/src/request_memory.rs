@@ -189,7 +189,7 @@ impl Pool {
 
     fn try_reserve(&'static self, bytes: usize) -> Option<Reservation> {
         let add = |held: usize| (held < self.bytes_max()).then_some(held + bytes);
-        self.held.fetch_update(Ordering::SeqCst, Ordering::SeqCst, add).ok()?;
+        self.held.try_update(Ordering::SeqCst, Ordering::SeqCst, add).ok()?;
         HELD.add(bytes as i64);
         Some(Reservation { pool: self, bytes })
     }

@@ -184,8 +184,8 @@ fn update_schedule_metrics(backups: &Backups, now: WallTime) {
     for gauge in [&SCHEDULE_AGE, &SCHEDULE_AGE_MAX] {
         let families = gauge.collect();
         let labels = families[0].get_metric().iter().flat_map(prometheus::proto::Metric::get_label);
-        for removed in labels.filter(|label| !current.contains(label.get_value())) {
-            let _is_gone = gauge.remove_label_values(&[removed.get_value()]);
+        for removed in labels.filter(|label| !current.contains(label.value())) {
+            let _is_gone = gauge.remove_label_values(&[removed.value()]);
         }
     }
 }

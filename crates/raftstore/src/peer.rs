@@ -78,7 +78,7 @@ use engine::kv::Error;
 use proto::metapb;
 use raft::{RawNode, StateRole};
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use crate::RaftMessage;
 use crate::config::Config;

@@ -27,7 +27,7 @@ use base::{MonoTime, StoreId};
 use parking_lot::Mutex;
 use proto::ferrite_raft::SessionBeat;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use sync::atomic::{AtomicU64, Ordering};
 
 use crate::config::Config;

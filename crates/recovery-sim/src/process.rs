@@ -18,7 +18,7 @@ use futures::channel::oneshot;
 use futures::future::{BoxFuture, LocalBoxFuture};
 use parking_lot::Mutex;
 use rand::rngs::SmallRng;
-use rand::{RngCore as _, SeedableRng as _};
+use rand::{Rng as _, SeedableRng as _};
 
 const START: MonoTime = MonoTime(1_000_000_000);
 /// The wall clock at `MonoTime(0)`: 2027-01-01.

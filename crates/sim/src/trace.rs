@@ -63,12 +63,12 @@ impl Trace {
 
 /// FNV-1a over 8-byte words. Speed matters more than quality, because traces are long and hashes are only compared for equality.
 fn hash_words(bytes: &[u8]) -> u64 {
-    let mut words = bytes.chunks_exact(8);
-    let hash = (&mut words).fold(0xcbf2_9ce4_8422_2325, |hash: u64, word| {
-        let word = u64::from_le_bytes(word.try_into().expect("chunks of eight bytes"));
+    let (words, rest) = bytes.as_chunks();
+    let hash = words.iter().fold(0xcbf2_9ce4_8422_2325, |hash: u64, word| {
+        let word = u64::from_le_bytes(*word);
         (hash ^ word).wrapping_mul(0x0000_0100_0000_01b3).rotate_left(29)
     });
-    hash ^ crate::rng::fnv1a(words.remainder())
+    hash ^ crate::rng::fnv1a(rest)
 }
 
 #[cfg(test)]

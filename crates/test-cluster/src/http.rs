@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::io::Read as _;
 use std::net::SocketAddr;
-use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
@@ -137,7 +136,7 @@ fn tls_config(flags: &[String]) -> Result<Option<TlsConfig>> {
         None => None,
     };
     let config = TlsConfig::builder()
-        .unversioned_rustls_crypto_provider(Arc::new(rustls::crypto::ring::default_provider()))
+        .unversioned_rustls_crypto_provider(tls::provider())
         .root_certs(RootCerts::new_with_certs(&certificates(ca)?))
         .client_cert(identity);
     Ok(Some(config.build()))

@@ -51,9 +51,18 @@ pub use {accept::ClientAuth as Clients, explain::explain_error as fault};
 
 use std::sync::Arc;
 
-/// Returns the `ring` provider, which the whole workspace uses because it needs no system library.
-fn provider() -> Arc<rustls::crypto::CryptoProvider> {
+/// Returns the `ring` provider, which the whole workspace uses. It has no post-quantum key exchange.
+#[expect(
+    deprecated,
+    reason = "aws-lc-rs would add a large C library to every client and to every build"
+)]
+pub fn provider() -> Arc<rustls::crypto::CryptoProvider> {
     Arc::new(rustls::crypto::ring::default_provider())
+}
+
+/// Makes [`provider`] the default of the process, unless it has one. The HTTP clients of other libraries need that.
+pub fn install_provider() {
+    let _already_installed = Arc::unwrap_or_clone(provider()).install_default();
 }
 
 #[cfg(test)]

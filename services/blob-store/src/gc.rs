@@ -348,7 +348,7 @@ mod tests {
     use std::path::Path;
 
     use rand::rngs::SmallRng;
-    use rand::{RngCore, SeedableRng};
+    use rand::{Rng, SeedableRng};
 
     use super::*;
     use crate::tests::wait_until;

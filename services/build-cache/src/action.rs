@@ -236,7 +236,7 @@ mod tests {
     use blob_store::Presence;
     use prost::Message as _;
     use rand::rngs::SmallRng;
-    use rand::{RngCore as _, SeedableRng as _};
+    use rand::{Rng as _, SeedableRng as _};
 
     use super::*;
     use crate::cache::Coding;

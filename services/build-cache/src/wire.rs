@@ -188,7 +188,7 @@ mod tests {
     use super::*;
     use blob_store::{Config, Content, Key, SpaceId, Store};
     use rand::rngs::SmallRng;
-    use rand::{RngCore as _, SeedableRng as _};
+    use rand::{Rng as _, SeedableRng as _};
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
     /// Returns incompressible bytes, which are stored raw.

@@ -15,7 +15,7 @@ use anyhow::Context as _;
 use dpdk::{Attachment, Port};
 use netstack::{Driver, DropReason, Stack, Stats, TcpStream};
 use parking_lot::Mutex;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use tokio::sync::Notify;
 
 use crate::clock;
@@ -63,7 +63,7 @@ pub fn start(config: &DpdkConfig) -> anyhow::Result<()> {
             prefix_len: subnet.prefix_len,
             gateway: config.gateway.parse().ok(),
             connections_max: config.connections_max,
-            seed: rand::rngs::SmallRng::from_os_rng().random(),
+            seed: rand::make_rng::<rand::rngs::SmallRng>().random(),
         })
     });
     *DRIVER.lock() = Some(Driver::new(stack.clone(), port, config.busy_poll.0));

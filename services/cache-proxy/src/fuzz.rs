@@ -313,7 +313,7 @@ pub fn memcached_binary(data: &[u8]) {
 mod tests {
     use super::*;
     use rand::rngs::SmallRng;
-    use rand::{Rng as _, SeedableRng as _};
+    use rand::{RngExt as _, SeedableRng as _};
 
     /// Tokens to insert: delimiters that the parsers search for, and boundary values for lengths.
     const WORDS: [&[u8]; 16] = [

@@ -61,7 +61,7 @@ impl Health {
     /// does.
     pub fn reconnect(&self, now: MonoTime) -> bool {
         let next = |last| (last == 0 || now.since(MonoTime(last)) >= RECONNECT_INTERVAL).then_some(now.0);
-        self.epoch.fetch_update(Ordering::Relaxed, Ordering::Relaxed, next).is_ok()
+        self.epoch.try_update(Ordering::Relaxed, Ordering::Relaxed, next).is_ok()
     }
 
     /// Changes with each [`Health::reconnect`]. A connection from another epoch takes no new requests.

@@ -329,14 +329,13 @@ mod tests {
         let key = rustls::pki_types::PrivateKeyDer::Pkcs8(made.signing_key.serialize_der().into());
         let mut roots = rustls::RootCertStore::empty();
         roots.add(certificate.clone()).expect("is one");
-        let provider = || Arc::new(rustls::crypto::ring::default_provider());
-        let server = rustls::ServerConfig::builder_with_provider(provider());
+        let server = rustls::ServerConfig::builder_with_provider(::tls::provider());
         let server = server
             .with_safe_default_protocol_versions()
             .expect("has some")
             .with_no_client_auth();
         let server = server.with_single_cert(vec![certificate], key).expect("fit together");
-        let client = rustls::ClientConfig::builder_with_provider(provider());
+        let client = rustls::ClientConfig::builder_with_provider(::tls::provider());
         let client = client.with_safe_default_protocol_versions().expect("has some");
         let client = client.with_root_certificates(roots).with_no_client_auth();
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("listens");

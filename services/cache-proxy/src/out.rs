@@ -190,7 +190,7 @@ mod tests {
     use std::future::poll_fn;
 
     use rand::rngs::SmallRng;
-    use rand::{Rng as _, SeedableRng as _};
+    use rand::{RngExt as _, SeedableRng as _};
     use tokio::io::AsyncReadExt as _;
 
     use super::*;

@@ -11,8 +11,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use base::token_bucket::{Limit, TokenBucket};
+use rand::Rng as _;
 use rand::rngs::SmallRng;
-use rand::{RngCore as _, SeedableRng as _};
 
 use crate::clock;
 use crate::config::{PoolConfig, Protocol, ReadPolicy};
@@ -101,7 +101,7 @@ impl Pool {
             })),
             nodes: RefCell::default(),
             mirror: RefCell::default(),
-            random: RefCell::new(SmallRng::from_os_rng()),
+            random: RefCell::new(rand::make_rng::<SmallRng>()),
             round_robin: Cell::new(0),
             splitter: RefCell::default(),
             buckets: RefCell::default(),

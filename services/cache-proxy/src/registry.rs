@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use base::{MonoTime, WallTime};
 use parking_lot::Mutex;
-use rand::{Rng as _, SeedableRng as _};
+use rand::RngExt as _;
 
 pub use self::invalidations::{Invalidation, Invalidations};
 pub use self::wait::{Blocked, Wait};
@@ -75,7 +75,7 @@ pub struct Process {
 
 impl Default for Process {
     fn default() -> Process {
-        let bytes: [u8; 20] = rand::rngs::SmallRng::from_os_rng().random();
+        let bytes: [u8; 20] = rand::make_rng::<rand::rngs::SmallRng>().random();
         Process {
             started: MonoTime::now(),
             run_id: hex::encode(bytes),

@@ -2,8 +2,8 @@
 
 use std::sync::{Arc, LazyLock, OnceLock};
 
-use rand::rngs::OsRng;
-use rand::{Rng as _, TryRngCore as _};
+use rand::rngs::SysRng;
+use rand::{RngExt as _, TryRng as _};
 use sha2::{Digest as _, Sha256};
 use tokio::sync::Semaphore;
 
@@ -21,7 +21,7 @@ pub const PASSWORD_MAX: usize = 512;
 static PASSWORD_CHECKS: Semaphore = Semaphore::const_new(1);
 
 /// The random key of [`fast_digest`], which makes its digests useless outside this process.
-static KEY: LazyLock<[u8; 32]> = LazyLock::new(|| OsRng.unwrap_err().random());
+static KEY: LazyLock<[u8; 32]> = LazyLock::new(|| rand::rand_core::UnwrapErr(SysRng).random());
 
 /// A salted password hash, as stored in the configuration.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -37,7 +37,7 @@ impl Secret {
             return Err(format!("expected a password of 1 to {PASSWORD_MAX} bytes"));
         }
         let mut salt = [0u8; 16];
-        OsRng
+        SysRng
             .try_fill_bytes(&mut salt)
             .map_err(|error| format!("cannot generate a salt: {error}"))?;
         Ok(Secret::new(password.as_bytes(), &hex::encode(salt)))

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use base::MonoTime;
 use rand::rngs::SmallRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use smoltcp::wire::{ETHERNET_HEADER_LEN, EthernetFrame, EthernetProtocol, Ipv4Packet, TcpPacket};
 use tokio::io::ReadBuf;
 

@@ -13,7 +13,6 @@ mod watch;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use bytes::Bytes;
-use rand::SeedableRng as _;
 use rand::rngs::SmallRng;
 
 pub use self::watch::Watch;
@@ -171,7 +170,7 @@ impl<'a> Context<'a> {
     }
 
     pub fn random(&self) -> SmallRng {
-        SmallRng::from_os_rng()
+        rand::make_rng::<SmallRng>()
     }
 
     /// Starts a command, a script or an `EXEC`.

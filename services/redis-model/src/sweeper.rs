@@ -12,8 +12,8 @@ use std::time::Duration;
 
 use base::MonoTime;
 use bytes::Bytes;
+use rand::RngExt as _;
 use rand::rngs::SmallRng;
-use rand::{Rng as _, SeedableRng as _};
 
 use self::cursor::Cursor;
 use crate::Error;
@@ -59,7 +59,7 @@ impl Sweeper {
     pub fn start(shared: Arc<Shared>) -> Sweeper {
         let (sender, stop) = mpsc::sync_channel(1);
         base::thread::spawn("redis-sweep", move || {
-            let (mut position, mut random) = (Position::default(), SmallRng::from_os_rng());
+            let (mut position, mut random) = (Position::default(), rand::make_rng::<SmallRng>());
             let mut pause = Duration::from_millis(PAUSE_MS.start);
             while stop.recv_timeout(pause) == Err(RecvTimeoutError::Timeout) {
                 pause = Duration::from_millis(random.random_range(PAUSE_MS));

@@ -167,7 +167,7 @@ fn holes(scene: &Picture) -> Picture {
     let mut picture = scene.clone().to_rgba();
     let (width, height) = (f64::from(picture.width()), f64::from(picture.height()));
     for (row, y) in picture.rows_mut().zip(0u32..) {
-        for (pixel, x) in row.chunks_exact_mut(4).zip(0u32..) {
+        for (pixel, x) in row.as_chunks_mut::<4>().0.iter_mut().zip(0u32..) {
             let distance = ((f64::from(x) / width - 0.5).powi(2) + (f64::from(y) / height - 0.5).powi(2)).sqrt();
             pixel[3] = ((0.5 - distance) * 4.0 * 255.0).clamp(0.0, 255.0) as u8;
         }

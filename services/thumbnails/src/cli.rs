@@ -136,12 +136,12 @@ fn serve(config: &Config) -> anyhow::Result<ExitCode> {
     runtime.block_on(async {
         let server = Server::start(config).await?;
         // Scripts and tests parse the addresses from this output.
-        print(&format!("listening on {}\n", server.address))?;
+        _ = print(&format!("listening on {}\n", server.address))?;
         if let Some(address) = server.status_address {
-            print(&format!("status on {address}\n"))?;
+            _ = print(&format!("status on {address}\n"))?;
         }
         if let Some(address) = server.metrics_address {
-            print(&format!("metrics on {address}\n"))?;
+            _ = print(&format!("metrics on {address}\n"))?;
         }
         shutdown_signal().await?;
         tracing::info!("stopping");

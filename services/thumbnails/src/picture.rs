@@ -122,13 +122,17 @@ impl Picture {
 
     /// Returns true if any pixel is not fully opaque.
     pub fn is_translucent(&self) -> bool {
-        self.samples == Samples::Rgba && self.pixels.chunks_exact(4).any(|pixel| pixel[3] != 255)
+        self.samples == Samples::Rgba && self.pixels.as_chunks::<4>().0.iter().any(|pixel| pixel[3] != 255)
     }
 
     /// Converts premultiplied colours to straight alpha.
     pub fn unpremultiply(&mut self) {
         if self.samples == Samples::Rgba {
-            self.pixels.chunks_exact_mut(4).for_each(unpremultiply);
+            self.pixels
+                .as_chunks_mut::<4>()
+                .0
+                .iter_mut()
+                .for_each(|pixel| unpremultiply(pixel));
         }
     }
 
@@ -137,7 +141,7 @@ impl Picture {
         match self.samples {
             Samples::Rgb => {
                 let mut pixels = Vec::with_capacity(self.pixels.len() / 3 * 4);
-                for pixel in self.pixels.chunks_exact(3) {
+                for pixel in self.pixels.as_chunks::<3>().0 {
                     pixels.extend([pixel[0], pixel[1], pixel[2], 255]);
                 }
                 Picture {
@@ -156,7 +160,7 @@ impl Picture {
             return self;
         }
         let mut pixels = Vec::with_capacity(self.pixels.len() / 4 * 3);
-        for pixel in self.pixels.chunks_exact(4) {
+        for pixel in self.pixels.as_chunks::<4>().0 {
             let alpha = u32::from(pixel[3]);
             for (sample, below) in pixel.iter().zip(background) {
                 pixels.push(blend(u32::from(*sample), u32::from(below), alpha));
@@ -312,9 +316,13 @@ mod tests {
     }
 
     fn text(picture: &Picture) -> String {
-        let rows = picture
-            .rows()
-            .map(|row| row.chunks_exact(3).map(|pixel| pixel[0] as char).collect::<String>());
+        let rows = picture.rows().map(|row| {
+            row.as_chunks::<3>()
+                .0
+                .iter()
+                .map(|pixel| pixel[0] as char)
+                .collect::<String>()
+        });
         rows.collect::<Vec<_>>().join("/")
     }
 

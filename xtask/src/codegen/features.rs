@@ -28,8 +28,8 @@ publish = false
 test = false
 doctest = false
 
-[lints]
-workspace = true
+[lints.cargo]
+unused_dependencies = "allow"
 "#;
 const BUILD_TABLE: &str = "[build-dependencies]";
 const LINUX_TABLE: &str = "[target.'cfg(target_os = \"linux\")'.dependencies]";

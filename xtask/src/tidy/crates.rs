@@ -11,7 +11,7 @@ const EDGES: &[(&str, &str)] = &[
     ("sync", ""),
     ("platform", ""),
     ("testkit", "platform"),
-    ("test-cluster", "platform testkit"),
+    ("test-cluster", "platform testkit tls"),
     ("config-file", "base"),
     ("tls", "base"),
     ("issuer", "base tls"),

@@ -4,8 +4,8 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
+use rand::RngExt as _;
 use rand::rngs::SmallRng;
-use rand::{Rng as _, SeedableRng as _};
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::TcpStream;
 
@@ -110,7 +110,7 @@ impl Client {
                 format!("list:{index}")
             },
             pops_next: false,
-            rng: SmallRng::from_os_rng(),
+            rng: rand::make_rng::<SmallRng>(),
             requests: Vec::new(),
             expected: Vec::new(),
         })

@@ -71,8 +71,7 @@ impl Location {
         if let Some(bucket) = base::runtime::simulated() {
             return Ok(bucket);
         }
-        // The HTTP client uses the process's default TLS provider.
-        let _already_installed = rustls::crypto::ring::default_provider().install_default();
+        tls::install_provider();
         let store = match &self.0 {
             Backend::Local(_) => Ok(Arc::new(LocalFileSystem::new()) as _),
             Backend::S3(settings) => s3(settings),

@@ -5,8 +5,8 @@ use aes::cipher::{BlockCipherEncrypt, KeyInit};
 use aes::{Aes128, Aes192, Aes256, Block};
 use bytes::Bytes;
 use proto::backup::CipherInfo;
+use rand::RngExt;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
 
 use crate::error::Defect;
 use crate::{Error, Result};
@@ -63,7 +63,7 @@ impl EncryptionKey {
 
     /// Encrypts a file, and returns its random IV.
     pub(super) fn encrypt(&self, content: &mut [u8]) -> Bytes {
-        let iv = StdRng::from_os_rng().random::<u128>();
+        let iv = rand::make_rng::<StdRng>().random::<u128>();
         self.apply(iv, content);
         Bytes::copy_from_slice(&iv.to_be_bytes())
     }

@@ -1,6 +1,6 @@
 //! Hashes, the length of compressed strings, and UUIDs.
 
-use rand::TryRngCore;
+use rand::TryRng;
 use sha2::Digest;
 use uuid::Uuid;
 
@@ -36,7 +36,7 @@ pub fn uncompressed_length(ctx: &mut Context, row: &Row) -> Result<Value> {
 
 /// Returns a version 1 UUID with a random node and clock sequence.
 pub fn uuid(ctx: &mut Context, _: &Row) -> Result<Value> {
-    let random = rand::rngs::OsRng
+    let random = rand::rngs::SysRng
         .try_next_u64()
         .map_err(|error| Error::new(code::UNKNOWN, format!("cannot generate a UUID: {error}")))?;
     let [_, _, mut node @ ..] = random.to_le_bytes();

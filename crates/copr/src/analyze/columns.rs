@@ -5,7 +5,7 @@ use std::time::Duration;
 use copr_expr::{Column, FieldType, TimeZone};
 use prost::Message;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::histogram::Histogram;
 use super::index::IndexStatistics;

@@ -7,7 +7,7 @@ use std::time::Duration;
 use copr_expr::{TimeZone, ValueRef};
 use prost::Message;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::sketch::DistinctSketch;
 use crate::codec::{Decoder, datum};

@@ -16,7 +16,7 @@ use copr_expr::{Context, EvalType, FieldType, SIGNATURES, Signature, SqlType, Va
 use prost::Message;
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use crate::boundary_values::{self, PATHS, PATTERNS, UNITS};
 use crate::fixture::*;

@@ -6,7 +6,7 @@ use copr_expr::tipb::ExprType;
 use copr_expr::{SqlType, json, vector};
 use prost::Message;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use crate::analyze::{column_request, index_request, sampling};
 use crate::fixture::*;

@@ -111,7 +111,7 @@ fn decode(entry: &[u8]) -> Option<Arc<DataKey>> {
     let (id, rest) = entry.split_first_chunk()?;
     let (created, rest) = rest.split_first_chunk()?;
     let (has_secret, secret) = rest.split_first()?;
-    let secret = Some(Secret::new(secret.try_into().ok()?)).filter(|_| *has_secret != 0);
+    let secret = (*has_secret != 0).then_some(Secret::new(secret.try_into().ok()?));
     let (id, created) = (u32::from_le_bytes(*id), u64::from_le_bytes(*created));
     Some(DataKey::new(KeyId(id), WallTime(created), secret))
 }

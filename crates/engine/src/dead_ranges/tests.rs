@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use base::ByteSize;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::*;
 use crate::{Batch, Engine, EngineConfig, LsmEngine, Snapshot, nowait};

@@ -63,7 +63,7 @@ mod tests {
     use base::ByteSize;
     use bytes::Bytes;
     use rand::rngs::SmallRng;
-    use rand::{Rng, SeedableRng};
+    use rand::{RngExt, SeedableRng};
 
     use crate::{Batch, Cf, Engine, EngineConfig, LsmEngine};
 

@@ -7,7 +7,7 @@ use base::ByteSize;
 use engine::bulk::{BulkLoader, BulkWriter, LoadId};
 use engine::{Batch, Cf, Engine, EngineConfig, LsmEngine};
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use crate::common::{contents, keys, small};
 

@@ -9,7 +9,7 @@ use base::{ByteSize, MonoTime};
 use bytes::Bytes;
 use engine::{Batch, Cf, Corruption, Engine, EngineConfig, Error, LsmEngine};
 use rand::rngs::SmallRng;
-use rand::{Rng, RngCore, SeedableRng};
+use rand::{Rng, RngExt, SeedableRng};
 use tempfile::TempDir;
 
 use crate::common::{has_dictionary, keys, text};

@@ -7,7 +7,7 @@ use base::ByteSize;
 use bytes::Bytes;
 use engine::{Batch, Cf, Engine, EngineConfig, LsmEngine};
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 const CF: Cf = Cf::Write;
 const ROWS: u8 = 200;

@@ -8,7 +8,7 @@ use base::{ByteSize, MonoTime};
 use bytes::Bytes;
 use engine::{Batch, BottomCompression, Cf, Engine, EngineConfig, LsmEngine, Snapshot, nowait};
 use rand::rngs::SmallRng;
-use rand::{Rng, RngCore, SeedableRng};
+use rand::{Rng, RngExt, SeedableRng};
 
 use crate::common;
 

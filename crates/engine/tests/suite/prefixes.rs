@@ -6,7 +6,7 @@ use base::{ByteSize, Ts, codec};
 use bytes::Bytes;
 use engine::{Batch, Cf, Engine, EngineConfig, LsmEngine, Result, keys};
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 const KEYS: u64 = 8000;
 

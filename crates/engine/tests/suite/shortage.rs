@@ -8,7 +8,7 @@ use bytes::Bytes;
 use engine::disk::Disk;
 use engine::{Batch, Cf, Engine, EngineConfig, Error, LsmEngine};
 use rand::rngs::SmallRng;
-use rand::{Rng, RngCore, SeedableRng};
+use rand::{Rng, RngExt, SeedableRng};
 
 const CF: Cf = Cf::RawDefault;
 const MEMTABLE_BYTES: u64 = 64 << 10;

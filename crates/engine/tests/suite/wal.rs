@@ -109,9 +109,7 @@ fn a_flush_does_not_sync_the_wal() {
     }
     let syncs = || {
         let families = prometheus::gather();
-        let family = families
-            .iter()
-            .find(|family| family.get_name() == "ferrite_engine_sync_seconds");
+        let family = families.iter().find(|family| family.name() == "ferrite_engine_sync_seconds");
         family.unwrap().get_metric()[0].get_histogram().get_sample_count()
     };
     let dir = tempfile::tempdir().unwrap();

@@ -4,7 +4,7 @@
 use std::fmt::Display;
 
 use proto::diagnosticspb::{ServerInfoItem, ServerInfoPair, ServerInfoType};
-use sysinfo::{Disks, MINIMUM_CPU_UPDATE_INTERVAL, Networks, System};
+use sysinfo::{Disks, Error, MINIMUM_CPU_UPDATE_INTERVAL, Networks, System};
 
 /// The kernel settings that affect a database. Others are left out, because some hold secrets.
 const SYSCTLS: [&str; 7] = [
@@ -18,17 +18,17 @@ const SYSCTLS: [&str; 7] = [
 ];
 
 /// Blocks while it measures the load.
-pub fn describe(kind: ServerInfoType) -> Vec<ServerInfoItem> {
+pub fn describe(kind: ServerInfoType) -> Result<Vec<ServerInfoItem>, Error> {
     match kind {
         ServerInfoType::HardwareInfo => hardware(),
         ServerInfoType::LoadInfo => load(),
-        ServerInfoType::SystemInfo => operating_system(),
-        ServerInfoType::All => [hardware(), load(), operating_system()].concat(),
+        ServerInfoType::SystemInfo => Ok(operating_system()),
+        ServerInfoType::All => Ok([hardware()?, load()?, operating_system()].concat()),
     }
 }
 
-fn hardware() -> Vec<ServerInfoItem> {
-    let mut system = System::new();
+fn hardware() -> Result<Vec<ServerInfoItem>, Error> {
+    let mut system = System::new()?;
     system.refresh_cpu_all();
     system.refresh_memory();
     let megahertz = system.cpus().first().map_or(0, |cpu| cpu.frequency());
@@ -42,7 +42,7 @@ fn hardware() -> Vec<ServerInfoItem> {
         item("cpu", "cpu", cpu),
         item("memory", "memory", [pair("capacity", system.total_memory())]),
     ];
-    for disk in &Disks::new_with_refreshed_list() {
+    for disk in &Disks::new_with_refreshed_list()? {
         let mount = [
             pair("fstype", disk.file_system().display()),
             pair("path", disk.mount_point().display()),
@@ -50,25 +50,25 @@ fn hardware() -> Vec<ServerInfoItem> {
         let space = usage(disk.total_space(), disk.available_space());
         items.push(item("disk", disk.name().display(), mount.into_iter().chain(space)));
     }
-    for (name, network) in &Networks::new_with_refreshed_list() {
+    for (name, network) in &Networks::new_with_refreshed_list()? {
         items.push(item(
             "net",
-            name,
+            name.display(),
             [pair("mac", network.mac_address()), pair("mtu", network.mtu())],
         ));
     }
-    items
+    Ok(items)
 }
 
-fn load() -> Vec<ServerInfoItem> {
-    let (mut system, mut networks) = (System::new(), Networks::new_with_refreshed_list());
+fn load() -> Result<Vec<ServerInfoItem>, Error> {
+    let (mut system, mut networks) = (System::new()?, Networks::new_with_refreshed_list()?);
     system.refresh_cpu_usage();
     #[allow(clippy::disallowed_methods)] // CPU usage is the difference between two samples
     std::thread::sleep(MINIMUM_CPU_UPDATE_INTERVAL);
     system.refresh_cpu_usage();
     system.refresh_memory();
     networks.refresh(true);
-    let load = System::load_average();
+    let load = System::load_average()?;
     let idle = 1.0 - system.global_cpu_usage() / 100.0;
     let mut items = vec![
         item(
@@ -88,20 +88,20 @@ fn load() -> Vec<ServerInfoItem> {
     for (name, network) in &networks {
         items.push(item(
             "net",
-            name,
+            name.display(),
             [
                 rate("rx-bytes/s", network.received()),
                 rate("tx-bytes/s", network.transmitted()),
             ],
         ));
     }
-    items
+    Ok(items)
 }
 
 fn operating_system() -> Vec<ServerInfoItem> {
     let sysctl = |key: &str| Some(pair(key, platform::system::sysctl(key)?));
     let huge_pages = platform::system::transparent_huge_pages().map(|setting| pair("transparent_hugepage_enabled", setting));
-    let version = pair("version", System::kernel_long_version());
+    let version = pair("version", System::kernel_long_version().unwrap_or_default());
     vec![
         item("system", "sysctl", SYSCTLS.into_iter().filter_map(sysctl)),
         item("system", "kernel", huge_pages.into_iter().chain([version])),

@@ -55,6 +55,7 @@ impl Diagnostics for Service {
 
     async fn server_info(&self, request: Request<ServerInfoRequest>) -> Result<Response<ServerInfoResponse>, Status> {
         let items = self.run(move || machine::describe(request.get_ref().tp())).await?;
+        let items = items.map_err(|error| Status::internal(format!("cannot describe the machine: {error}")))?;
         Ok(Response::new(ServerInfoResponse { items }))
     }
 }

@@ -21,7 +21,7 @@ use proto::tikvpb::batch_commands_response::response::Cmd as Answer;
 use proto::tikvpb::tikv_client::TikvClient;
 use proto::tikvpb::{BatchCommandsRequest, BatchCommandsResponse};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use storage::ApiVersion;
 use storage::txn::deadlock::DetectorLocator;
 use storage::txn::{self, Txn};

@@ -18,7 +18,7 @@ use raftstore::log::LogPosition;
 use raftstore::shell::poller::{Events, Poller};
 use raftstore::snapshot::{Generate, Generated, Snapshots};
 use rand::rngs::SmallRng;
-use rand::{RngCore, SeedableRng};
+use rand::{Rng, SeedableRng};
 use tokio::io::AsyncReadExt;
 
 use super::queue::Queue;

@@ -78,7 +78,7 @@ impl FromIterator<KeyRange> for KeySet {
 
 /// Returns the raw and the transactional keys of a keyspace, with the bounds that clients of API V2 send.
 pub fn keyspace_ranges(id: u32) -> [KeyRange; 2] {
-    [b'r', b'x'].map(|mode| {
+    b"rx".map(|mode| {
         let prefix = u32::from(mode) << 24 | id;
         let [start, end] = [prefix, prefix.saturating_add(1)].map(|bound| Bytes::copy_from_slice(&bound.to_be_bytes()));
         KeyRange { start, end }

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use futures::FutureExt;
 use proto::metapb::Region;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::*;
 use crate::access::{AllowedNames, Policy as AccessPolicy};

@@ -157,7 +157,7 @@ async fn siblings(State(handle): State<Handle>, Path(id): Path<u64>) -> Page {
     let found = found
         .first()
         .ok_or_else(|| (StatusCode::NOT_FOUND, Json("region not found")).into_response())?;
-    let next = Some(Lookup::Key(found.region.end_key.clone())).filter(|_| !found.region.end_key.is_empty());
+    let next = (!found.region.end_key.is_empty()).then_some(Lookup::Key(found.region.end_key.clone()));
     let previous = Lookup::Previous(found.region.start_key.clone());
     Ok(regions_json(
         &look_up(&handle, std::iter::once(previous).chain(next).collect()).await?,
@@ -180,7 +180,7 @@ async fn of_keyspace(State(handle): State<Handle>, Path(id): Path<u32>, uri: Uri
         return Err(bad_request(&format!("keyspace {id}: expected a 24-bit ID")));
     }
     let boundary = |prefix: u32| Bytes::from(codec::encode_bytes(&prefix.to_be_bytes()));
-    let prefixes = [b'r', b'x'].map(|mode| u32::from(mode) << 24 | id);
+    let prefixes = b"rx".map(|mode| u32::from(mode) << 24 | id);
     let [raw, txn] = prefixes.map(|prefix| (boundary(prefix), boundary(prefix + 1)));
     let walk = Walk::new(handle, raw.0, txn.1);
     let overlaps = move |info: &RegionInfo| {

@@ -3,7 +3,7 @@
 use proto::ferrite_agent::edit::Kind as Edit;
 use proto::ferrite_agent::{Done, Place, Schedule, Spec, TaskKind, Window};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::*;
 

@@ -249,7 +249,7 @@ fn compare_all(etcd: &Etcd, model: &Model) {
         let changes = etcd.changes(&watch(from)).expect("something happened");
         let actual = changes.events.into_iter().map(|event| {
             let (is_put, kv) = (event.r#type == EventType::Put as i32, event.kv.expect("always there"));
-            (kv.key.clone(), kv.mod_revision, Some(kv).filter(|_| is_put), event.prev_kv)
+            (kv.key.clone(), kv.mod_revision, is_put.then_some(kv), event.prev_kv)
         });
         let mut expected: Vec<_> = (from..=model.revision())
             .flat_map(|revision| model.changes(revision))

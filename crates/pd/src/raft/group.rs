@@ -51,7 +51,7 @@ use raftstore::log::lineage::ForkGuard;
 use raftstore::message::{self, conf_state_to_wire, entry_to_wire};
 use raftstore::sync_times::SyncTimes;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use self::storage::Storage;
 pub use self::vote_floor::VoteFloor;

@@ -40,7 +40,7 @@ impl SyncedMarker {
             .open(&path)?;
         let mut bytes = Vec::new();
         (&file).take((QUEUES.len() * RECORD_BYTES) as u64).read_to_end(&mut bytes)?;
-        let mut records = bytes.chunks_exact(RECORD_BYTES);
+        let mut records = bytes.as_chunks::<RECORD_BYTES>().0.iter().map(|record| &record[..]);
         let found =
             QUEUES.map(|queue| migrate::raft_log::synced_end(dir, queue, records.next().and_then(decode).unwrap_or_default()));
         Ok(SyncedMarker {

@@ -126,7 +126,10 @@ impl<F: Read + Seek> Read for Reader<F> {
         let (first, mut skipped) = split(self.position);
         let count = (skipped + out.len()).div_ceil(DATA_BYTES).min(SECTORS_AT_ONCE);
         let mut read = 0;
-        for sector in read_at(&mut self.file, offset_of(first), count * SECTOR_BYTES)?.chunks_exact(SECTOR_BYTES) {
+        for sector in read_at(&mut self.file, offset_of(first), count * SECTOR_BYTES)?
+            .as_chunks::<SECTOR_BYTES>()
+            .0
+        {
             let data = &sector[std::mem::take(&mut skipped)..DATA_BYTES];
             let len = data.len().min(out.len() - read);
             out[read..read + len].copy_from_slice(&data[..len]);

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use proto::metapb::PeerRole;
 use raft::{INVALID_ID, StateRole};
-use rand::Rng;
+use rand::RngExt;
 
 use super::Peer;
 use crate::sync_times::SyncTimes;

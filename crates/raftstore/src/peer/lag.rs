@@ -145,7 +145,7 @@ impl Peer {
             _ if injected_bugs::on(Bug::LogAfterSnapshotNotKept) && follower.stage != Stage::Waiting => return None,
             Stage::Preparing { index, .. } | Stage::Sending { index } => Some(index),
             _ if follower.needs_snapshot => return None,
-            _ => Some(progress.matched.max(follower.snapshot_index)).filter(|_| follower.snapshot_index > 0),
+            _ => (follower.snapshot_index > 0).then_some(progress.matched.max(follower.snapshot_index)),
         };
         let is_present = !self.is_stuck(follower) && is_heard(timeout * after_snapshot.map_or(1, |_| SILENT_ELECTIONS_MAX));
         let is_kept = match keep {

@@ -7,7 +7,7 @@ use std::time::Duration;
 use base::{MonoTime, RegionId};
 use engine::kv::Error;
 use proto::metapb::{Region, RegionEpoch};
-use rand::Rng;
+use rand::RngExt;
 
 use super::{Effects, Peer, Report, Start, Transition};
 use crate::apply::ApplyTask;

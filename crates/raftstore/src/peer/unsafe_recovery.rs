@@ -108,7 +108,7 @@ impl Peer {
             log,
             region,
             applied: self.applied,
-            seed: rand::Rng::random(&mut self.rng),
+            seed: rand::RngExt::random(&mut self.rng),
             now,
             is_new: false,
         };

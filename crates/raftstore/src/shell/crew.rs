@@ -112,7 +112,7 @@ impl Tokens {
     }
 
     pub fn take(&self) -> Option<Token<'_>> {
-        self.free.fetch_update(SeqCst, SeqCst, |free| free.checked_sub(1)).ok()?;
+        self.free.try_update(SeqCst, SeqCst, |free| free.checked_sub(1)).ok()?;
         Some(Token(self))
     }
 

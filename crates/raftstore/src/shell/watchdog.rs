@@ -39,7 +39,7 @@ impl Pulse {
     /// Counts a tick, and returns the ticks for which the thread has worked.
     fn on_tick(&self) -> u32 {
         let count = |ticks: u32| (ticks > 0).then(|| ticks.saturating_add(1));
-        self.0.fetch_update(Relaxed, Relaxed, count).unwrap_or(0)
+        self.0.try_update(Relaxed, Relaxed, count).unwrap_or(0)
     }
 }
 

@@ -48,7 +48,7 @@ pub async fn check(cluster: &Cluster, span: &Span) -> Result<Standbys> {
 /// Returns a time by which a standby without a job had ended, or `None` if it still has its fence.
 pub async fn ended_by(cluster: &Cluster, span: &Span) -> Result<Option<Ts>> {
     let history = breaks::list(cluster, std::slice::from_ref(span)).await?;
-    Ok(Some(cluster.timestamp().await?).filter(|_| history.fences.is_empty()))
+    Ok(history.fences.is_empty().then_some(cluster.timestamp().await?))
 }
 
 /// Returns true for the gap of a standby that is only a part of the `followed` keys. It does not count as lag.

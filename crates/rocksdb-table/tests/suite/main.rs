@@ -5,7 +5,7 @@ mod external;
 use std::fs;
 
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rocksdb_table::fuzz::{self, pairs};
 use rocksdb_table::{Error, Writer, varint};
 

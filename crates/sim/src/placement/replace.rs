@@ -26,7 +26,7 @@ impl Members {
     /// Replaces one or two members. Replacing two temporarily leaves a single member.
     pub fn replace_some(&mut self, now: MonoTime, out: &mut Out) {
         let first = self.rng.between(1, self.count());
-        let second = Some(first % self.count() + 1).filter(|_| self.rng.chance(0.5));
+        let second = self.rng.chance(0.5).then_some(first % self.count() + 1);
         for slot_number in [first].into_iter().chain(second) {
             self.remove(now, self.slots[&slot_number].id, out);
         }

@@ -74,7 +74,7 @@ impl Feeds {
             let _permit = self.scans.readers.acquire().await.expect("the semaphore is never closed");
             let chunk = match runtime::unblock(move || (job.scan.next_chunk(), job)).await {
                 Some((chunk, job)) => {
-                    unfinished = Some(job).filter(|_| chunk.as_ref().is_ok_and(|chunk| !chunk.is_last));
+                    unfinished = chunk.as_ref().is_ok_and(|chunk| !chunk.is_last).then_some(job);
                     chunk
                 }
                 None => Err(kv::Error::Shutdown.into()),

@@ -203,7 +203,7 @@ impl Admission {
             let fits = commands < self.commands_max && (commands == 0 || used_bytes + bytes <= self.bytes_max);
             fits.then(|| used + weight(bytes))
         };
-        let is_admitted = self.used.fetch_update(SeqCst, SeqCst, add).is_ok();
+        let is_admitted = self.used.try_update(SeqCst, SeqCst, add).is_ok();
         if is_admitted {
             metrics::IN_FLIGHT.inc();
             self.note_peak();

@@ -1,7 +1,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::*;
 

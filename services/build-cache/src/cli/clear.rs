@@ -116,7 +116,7 @@ impl ClearArgs {
     }
 
     fn client(&self, is_tls: bool) -> anyhow::Result<Client> {
-        let _is_set_already = rustls::crypto::ring::default_provider().install_default();
+        tls::install_provider();
         // The request must reach only the server that the user named.
         let builder = Client::builder().no_proxy().redirect(reqwest::redirect::Policy::none());
         let mut builder = builder.connect_timeout(CONNECT_TIMEOUT).timeout(TIMEOUT);

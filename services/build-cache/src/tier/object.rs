@@ -422,7 +422,7 @@ fn credentials(url: &Url) -> HeaderMap {
 
 /// The HTTP client uses the process-wide TLS provider, so install the one that the rest of the server uses.
 fn install_tls_provider() {
-    let _is_set_already = rustls::crypto::ring::default_provider().install_default();
+    tls::install_provider();
 }
 
 #[cfg(test)]

@@ -31,7 +31,7 @@ use build_cache::proto::reapi::{
 use bytes::Bytes;
 use prost::Message as _;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use crate::common::{digest, noise, start, start_with, try_call, wait_until};
 

@@ -58,7 +58,12 @@ async fn query(addr: &str, plan: &PoolPlan, timeout: Duration) -> Option<Report>
         }
         // ACLs often forbid `INFO`, but never `HELLO`, which has the version.
         let hello = link.value(&[b"HELLO", b"2"]).await.ok()?;
-        let version = hello.list().chunks_exact(2).find(|pair| pair[0].text() == Some("version"))?;
+        let version = hello
+            .list()
+            .as_chunks::<2>()
+            .0
+            .iter()
+            .find(|pair| pair[0].text() == Some("version"))?;
         Some(Report::parse(&format!("redis_version:{}", version[1].text()?)))
     };
     tokio::time::timeout(timeout, asked).await.ok()?

@@ -222,7 +222,7 @@ async fn connect_to_sentinel(addr: &str, plan: &PoolPlan) -> anyhow::Result<Link
 
 /// Looks up a field in a list of alternating names and values.
 fn field<'a>(fields: &'a Value, name: &str) -> Option<&'a Value> {
-    let mut pairs = fields.list().chunks_exact(2);
+    let mut pairs = fields.list().as_chunks::<2>().0.iter();
     pairs.find(|pair| pair[0].text() == Some(name)).map(|pair| &pair[1])
 }
 

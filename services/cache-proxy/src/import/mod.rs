@@ -128,7 +128,7 @@ impl Import {
             let Tally {
                 keys, written, deleted, ..
             } = tally;
-            chassis::cli::print(&format!(
+            _ = chassis::cli::print(&format!(
                 "pass {pass}: compared {keys} keys, wrote {written}, deleted {deleted}\n"
             ))?;
             if written + deleted == 0 {

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use cache_proxy::resp::reply::{Found as Reply, ReplyScanner};
 use cache_proxy::resp::request::{Found, Limits, RequestParser};
 use rand::rngs::SmallRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use redis_protocol::resp2::decode::decode_bytes;
 use redis_protocol::resp2::types::BytesFrame;
 

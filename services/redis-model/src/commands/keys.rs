@@ -3,7 +3,7 @@
 use std::ops::Range;
 
 use bytes::Bytes;
-use rand::Rng as _;
+use rand::RngExt as _;
 
 use super::args::{NO_SUCH_KEY, SYNTAX, integer, is, text, within};
 use super::string::{TimeUnit, invalid_expiry};

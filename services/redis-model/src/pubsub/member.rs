@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use rand::{Rng as _, SeedableRng as _};
+use rand::RngExt as _;
 use tokio::time::Instant;
 
 use super::reader::{Entry, Reader, WAIT, rejected};
@@ -30,7 +30,7 @@ pub struct Member<'a> {
 
 impl<'a> Member<'a> {
     pub fn new(handle: &'a Handle) -> Member<'a> {
-        let id: Id = rand::rngs::StdRng::from_os_rng().random();
+        let id: Id = rand::make_rng::<rand::rngs::StdRng>().random();
         let (key, cursor) = (inbox_key(&id), "0-0".into());
         Member {
             id,

@@ -3,7 +3,7 @@
 use std::rc::Rc;
 
 use mlua::{Lua, Result};
-use rand::TryRngCore as _;
+use rand::TryRng as _;
 
 use super::library::{Call, Library, State};
 
@@ -22,7 +22,7 @@ impl Generator {
     fn next_fraction(&mut self) -> Result<f64> {
         let state = match self.0 {
             Some(state) => state,
-            None => rand::rngs::OsRng.try_next_u64().map_err(mlua::Error::runtime)?,
+            None => rand::rngs::SysRng.try_next_u64().map_err(mlua::Error::runtime)?,
         };
         let state = state.wrapping_mul(0x5_deec_e66d).wrapping_add(0xb) & ((1 << 48) - 1);
         self.0 = Some(state);

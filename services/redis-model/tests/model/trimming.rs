@@ -3,7 +3,7 @@
 
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom as _;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use redis_model::{Database, Options};
 
 use crate::differential::{self, Args, Connection, Frame, RedisServer, Server, words};

@@ -12,19 +12,12 @@ use crate::metrics;
 
 /// The memory of an entry in addition to its bytes and headers.
 const OVERHEAD: u64 = 512;
-/// The size of a typical result, from which the cache estimates its number of entries.
-const TYPICAL_BYTES: u64 = 16 << 10;
-
 /// Keeps the most used results within a byte limit.
 pub struct Memory(Mutex<Cache<Key, Arc<Entry>, BySize>>);
 
 impl Memory {
     pub fn new(bytes_max: u64) -> Memory {
-        Memory(Mutex::new(Cache::with_weighter(
-            (bytes_max / TYPICAL_BYTES) as usize + 1,
-            bytes_max,
-            BySize,
-        )))
+        Memory(Mutex::new(Cache::with_weighter(bytes_max, BySize)))
     }
 
     pub fn get(&self, key: &Key) -> Option<Arc<Entry>> {

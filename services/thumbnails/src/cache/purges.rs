@@ -64,7 +64,7 @@ impl Purges {
         }
         file.read_to_end(&mut bytes)?;
         let (mut state, mut len) = (State::default(), 0);
-        for record in bytes.chunks_exact(RECORD) {
+        for record in bytes.as_chunks::<RECORD>().0 {
             let (source, time) = record.split_first_chunk().expect("a record starts with a name");
             let time = u64::from_le_bytes(time.try_into().expect("eight bytes are left"));
             if time > TIME_MS_MAX {

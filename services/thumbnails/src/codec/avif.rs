@@ -130,7 +130,7 @@ fn alpha(picture: &Picture) -> Planes {
     Planes {
         width: picture.width(),
         height: picture.height(),
-        samples: picture.pixels().chunks_exact(4).map(|pixel| pixel[3]).collect(),
+        samples: picture.pixels().as_chunks::<4>().0.iter().map(|pixel| pixel[3]).collect(),
         is_grey: true,
     }
 }

@@ -46,7 +46,8 @@ fn with_undeclared_alpha(picture: Picture, bytes: &[u8]) -> Picture {
     let is_plain_32_bit = field(14) == Some(40) && bytes.get(28) == Some(&32) && field(30) == Some(0);
     let stride = picture.width() as usize * 4;
     let stored = field(10).and_then(|offset| bytes.get(offset as usize..)?.get(..stride * picture.height() as usize));
-    let Some(stored) = stored.filter(|stored| is_plain_32_bit && stored.chunks_exact(4).any(|pixel| pixel[3] != 0)) else {
+    let Some(stored) = stored.filter(|stored| is_plain_32_bit && stored.as_chunks::<4>().0.iter().any(|pixel| pixel[3] != 0))
+    else {
         return picture;
     };
     let mut rows: Vec<&[u8]> = stored.chunks_exact(stride).collect();

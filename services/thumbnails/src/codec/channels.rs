@@ -88,7 +88,13 @@ impl Channels {
         if self.alpha != Alpha::None && layout != Samples::Rgba {
             // A `Picture` cannot hold CMYK with alpha, so the colours are converted before scaling.
             picture = color::to_srgb(picture).to_rgba();
-            for (pixel, source) in picture.pixels_mut().chunks_exact_mut(4).zip(self.samples.chunks_exact(step)) {
+            for (pixel, source) in picture
+                .pixels_mut()
+                .as_chunks_mut::<4>()
+                .0
+                .iter_mut()
+                .zip(self.samples.chunks_exact(step))
+            {
                 pixel[3] = source[step - 1];
             }
         }

@@ -127,7 +127,12 @@ impl Patch {
             None => rows.for_each(|row| row[at..at + visible].fill(0)),
             Some(pixels) => {
                 for (row, new) in rows.zip(pixels.chunks_exact(self.width as usize * 4)) {
-                    for (old, new) in row[at..at + visible].chunks_exact_mut(4).zip(new.chunks_exact(4)) {
+                    for (old, new) in row[at..at + visible]
+                        .as_chunks_mut::<4>()
+                        .0
+                        .iter_mut()
+                        .zip(new.as_chunks::<4>().0)
+                    {
                         if new[3] != 0 {
                             old.copy_from_slice(new);
                         }

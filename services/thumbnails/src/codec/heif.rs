@@ -75,7 +75,7 @@ struct Crop {
 pub fn sniff(bytes: &[u8]) -> Option<Format> {
     let len = Reader::new(bytes).u32()? as usize;
     let brands = bytes.get(8..len.min(bytes.len()).min(256))?;
-    brands.chunks_exact(4).find_map(|brand| match brand {
+    brands.as_chunks::<4>().0.iter().find_map(|brand| match brand {
         b"avif" | b"avis" => Some(Format::Avif),
         b"heic" | b"heix" | b"heim" | b"heis" | b"hevc" | b"hevx" => Some(Format::Heic),
         _ => None,

@@ -375,7 +375,13 @@ mod tests {
     /// Returns the maximum and mean difference between two images, first in luma and then in the RGB channels.
     fn differences(ours: &Picture, theirs: &Picture) -> [(f64, f64); 2] {
         let light = |pixel: &[u8]| 0.299 * f64::from(pixel[0]) + 0.587 * f64::from(pixel[1]) + 0.114 * f64::from(pixel[2]);
-        let pixels = || ours.pixels().chunks_exact(3).zip(theirs.pixels().chunks_exact(3));
+        let pixels = || {
+            ours.pixels()
+                .as_chunks::<3>()
+                .0
+                .iter()
+                .zip(theirs.pixels().as_chunks::<3>().0)
+        };
         let lights: Vec<f64> = pixels().map(|(one, other)| (light(one) - light(other)).abs()).collect();
         let colors = pixels().flat_map(|(one, other)| one.iter().zip(other).map(|(one, other)| f64::from(one.abs_diff(*other))));
         [lights, colors.collect()].map(|all| {

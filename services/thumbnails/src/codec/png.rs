@@ -116,7 +116,9 @@ fn read_frame(reader: &mut Reader<Cursor<&[u8]>>) -> Result<Pixels, CodecError> 
         ColorType::GrayscaleAlpha => (
             Samples::Rgba,
             pixels
-                .chunks_exact(2)
+                .as_chunks::<2>()
+                .0
+                .iter()
                 .flat_map(|pixel| [pixel[0], pixel[0], pixel[0], pixel[1]])
                 .collect(),
         ),
@@ -198,14 +200,21 @@ impl Palette {
         let map = quant.color_map_rgba();
         let indices = picture
             .pixels()
-            .chunks_exact(4)
+            .as_chunks::<4>()
+            .0
+            .iter()
             .map(|pixel| quant.index_of(pixel) as u8)
             .collect();
-        let has_alpha = map.chunks_exact(4).any(|color| color[3] != 255);
+        let has_alpha = map.as_chunks::<4>().0.iter().any(|color| color[3] != 255);
         Palette {
             indices,
-            colors: map.chunks_exact(4).flat_map(|color| [color[0], color[1], color[2]]).collect(),
-            alphas: has_alpha.then(|| map.chunks_exact(4).map(|color| color[3]).collect()),
+            colors: map
+                .as_chunks::<4>()
+                .0
+                .iter()
+                .flat_map(|color| [color[0], color[1], color[2]])
+                .collect(),
+            alphas: has_alpha.then(|| map.as_chunks::<4>().0.iter().map(|color| color[3]).collect()),
         }
     }
 }

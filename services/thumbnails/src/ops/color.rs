@@ -146,7 +146,9 @@ fn convert_cmyk_without_profile(picture: &Picture) -> Picture {
     };
     let rgb = picture
         .pixels()
-        .chunks_exact(4)
+        .as_chunks::<4>()
+        .0
+        .iter()
         .flat_map(|inks| [0, 1, 2].map(|channel| convert(inks, channel)));
     Picture::new(picture.width(), picture.height(), Samples::Rgb, rgb.collect()).expect("three samples for each four")
 }

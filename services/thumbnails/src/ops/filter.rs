@@ -138,7 +138,7 @@ fn slide(old: &[u8], radius: usize, mut set: impl FnMut(usize, u8)) {
 
 fn premultiply(picture: &mut Picture) {
     if picture.samples() == Samples::Rgba {
-        for pixel in picture.pixels_mut().chunks_exact_mut(4) {
+        for pixel in picture.pixels_mut().as_chunks_mut::<4>().0 {
             let alpha = u32::from(pixel[3]);
             pixel[..3]
                 .iter_mut()

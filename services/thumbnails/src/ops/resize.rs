@@ -141,7 +141,7 @@ mod tests {
         let mut source = Picture::filled(16, 16, &[0, 255, 0, 0]);
         source.paste(&Picture::filled(8, 16, &[255, 0, 0, 255]), 0, 0);
         let small = resize(&source, None, 4, 4);
-        for pixel in small.pixels().chunks_exact(4).filter(|pixel| pixel[3] > 8) {
+        for pixel in small.pixels().as_chunks::<4>().0.iter().filter(|pixel| pixel[3] > 8) {
             assert!(pixel[0] > 240 && pixel[1] < 15, "{pixel:?}");
         }
     }

@@ -58,7 +58,7 @@ pub fn composite(canvas: &mut Picture, mark: &Picture, left: i64, top: i64, opac
         if !(0..height).contains(&y) {
             continue;
         }
-        for (over, x) in row.chunks_exact(4).zip(left..) {
+        for (over, x) in row.as_chunks::<4>().0.iter().zip(left..) {
             if !(0..width).contains(&x) {
                 continue;
             }
@@ -115,17 +115,41 @@ mod tests {
             ..watermark
         };
         let marked = draw(white.clone(), &mark, &outwards, 1.0);
-        let count = marked.pixels().chunks_exact(3).filter(|pixel| pixel[0] < 255).count();
+        let count = marked
+            .pixels()
+            .as_chunks::<3>()
+            .0
+            .iter()
+            .filter(|pixel| pixel[0] < 255)
+            .count();
         assert_eq!((marked.pixel(39, 18)[0] < 255, count), (true, 2), "the watermark is clipped");
         let half = Watermark { scale: 0.5, ..watermark };
         let marked = draw(white.clone(), &mark, &half, 1.0);
-        assert_eq!(marked.pixels().chunks_exact(3).filter(|pixel| pixel[0] < 255).count(), 100);
+        assert_eq!(
+            marked
+                .pixels()
+                .as_chunks::<3>()
+                .0
+                .iter()
+                .filter(|pixel| pixel[0] < 255)
+                .count(),
+            100
+        );
         let tiles = Watermark {
             place: Place::Replicate { x: 4.0, y: 0.0 },
             ..watermark
         };
         let marked = draw(white, &mark, &tiles, 1.0);
-        assert_eq!(marked.pixels().chunks_exact(3).filter(|pixel| pixel[0] < 255).count(), 400);
+        assert_eq!(
+            marked
+                .pixels()
+                .as_chunks::<3>()
+                .0
+                .iter()
+                .filter(|pixel| pixel[0] < 255)
+                .count(),
+            400
+        );
     }
 
     #[test]

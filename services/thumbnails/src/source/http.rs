@@ -71,8 +71,7 @@ impl Http {
         if !config.enabled {
             return Ok(None);
         }
-        // Another client in this process may have installed a provider already.
-        let _is_set_already = rustls::crypto::ring::default_provider().install_default();
+        tls::install_provider();
         let guard = Guard::new(config);
         let client = Client::builder()
             .user_agent(&config.user_agent)

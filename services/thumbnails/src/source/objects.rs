@@ -227,8 +227,7 @@ fn failure(error: &object_store::Error) -> SourceError {
 
 fn open(scheme: &str, name: &str, config: &ObjectsConfig) -> anyhow::Result<Arc<dyn ObjectStore>> {
     use object_store::{aws, azure, gcp};
-    // Another client in this process may have installed a provider already.
-    let _is_set_already = rustls::crypto::ring::default_provider().install_default();
+    tls::install_provider();
     let retry = RetryConfig {
         max_retries: RETRIES,
         ..RetryConfig::default()

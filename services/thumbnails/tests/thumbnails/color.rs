@@ -154,7 +154,12 @@ fn colour_spaces_apply_to_shrunk_translucent_and_animated_pngs() {
         );
 
         let mut translucent = stored().to_rgba();
-        translucent.pixels_mut().chunks_exact_mut(4).for_each(|pixel| pixel[3] = 77);
+        translucent
+            .pixels_mut()
+            .as_chunks_mut::<4>()
+            .0
+            .iter_mut()
+            .for_each(|pixel| pixel[3] = 77);
         let picture = must_run(&write_png(&translucent, true, 1, &chunks), "f:png");
         assert_swatches(&picture, expected, 2, "translucent");
         assert_eq!(picture.pixel(0, 0)[3], 77);

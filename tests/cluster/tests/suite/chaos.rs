@@ -33,7 +33,7 @@ use disk::Disk;
 use load::Load;
 use process::Store;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 /// The limit on the time from process start to serving requests.
 const RESTART_WITHIN: Duration = Duration::from_secs(2);

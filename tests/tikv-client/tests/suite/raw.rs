@@ -11,7 +11,7 @@ use std::time::Duration;
 use base::MonoTime;
 use history::Recorder;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use test_cluster::{Cluster, TIMEOUT};
 use tikv_client::{Backoff, Config, KvPair, RawClient};
 use tokio::task::JoinSet;

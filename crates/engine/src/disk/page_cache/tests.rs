@@ -2,7 +2,7 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 
 use rand::rngs::SmallRng;
-use rand::{RngCore, SeedableRng};
+use rand::{Rng, SeedableRng};
 
 use super::*;
 use crate::{Batch, Cf, Engine, EngineConfig, LsmEngine};

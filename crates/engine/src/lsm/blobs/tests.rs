@@ -11,7 +11,7 @@ use bytes::Bytes;
 use crypto::{Keyring, MasterKey, MasterKeys};
 use rand::rngs::SmallRng;
 use rand::seq::SliceRandom;
-use rand::{RngCore, SeedableRng};
+use rand::{Rng, SeedableRng};
 use tempfile::TempDir;
 
 use super::in_use;

@@ -1,7 +1,7 @@
 //! Manifests of a store with 16,000 SSTs, and those that contradict themselves.
 
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::*;
 use crate::lsm::format;

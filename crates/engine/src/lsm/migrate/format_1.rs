@@ -134,7 +134,7 @@ mod tests {
     use lsm_tree::compaction::Leveled;
     use lsm_tree::{AbstractTree, SequenceNumberCounter};
     use rand::rngs::SmallRng;
-    use rand::{Rng, SeedableRng};
+    use rand::{RngExt, SeedableRng};
 
     use super::*;
     use crate::lsm::migrate::FORMAT_1;

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use base::MonoTime;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::*;
 use crate::limiter::Limiter;

@@ -7,7 +7,7 @@ use base::{ByteSize, WallTime, codec};
 use bytes::Bytes;
 use crypto::{Keyring, MasterKey, MasterKeys};
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::*;
 use crate::disk::Disk;

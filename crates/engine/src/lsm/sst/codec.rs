@@ -68,7 +68,7 @@ impl Codec {
             Codec::None => Some(Bytes::copy_from_slice(body)),
             // Copying the literals spares the decoder's zeroed buffer.
             Codec::Lz4 if is_literals(body, bytes) => Some(Bytes::copy_from_slice(&body[body.len() - bytes..])),
-            Codec::Lz4 => lz4_flex::decompress(body, bytes).ok().map(Bytes::from),
+            Codec::Lz4 => lz4_flex::block::decompress(body, bytes).ok().map(Bytes::from),
             Codec::Zstd => decompress_zstd(body, bytes, None),
             Codec::Adaptive => match body {
                 [body @ .., LZ4_BLOCK] => Codec::Lz4.decompress(body, bytes, None),
@@ -175,7 +175,7 @@ impl Lz4 {
     fn append(&mut self, block: &[u8], out: &mut Vec<u8>) {
         if self.backoff.next_is_attempt() {
             self.buffer.resize(lz4_flex::block::get_maximum_output_size(block.len()), 0);
-            let bytes = lz4_flex::compress_into(block, &mut self.buffer).expect("the buffer fits any result");
+            let bytes = lz4_flex::block::compress_into(block, &mut self.buffer).expect("the buffer fits any result");
             if bytes < block.len() - block.len() / self.saved_part {
                 self.backoff = Backoff::default();
                 return out.extend_from_slice(&self.buffer[..bytes]);

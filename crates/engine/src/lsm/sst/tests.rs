@@ -6,7 +6,7 @@ use bytes::Bytes;
 use lsm_tree::table::Writer;
 use lsm_tree::{CompressionType, InternalValue, ValueType};
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::*;
 

@@ -7,7 +7,7 @@ use std::path::Path;
 use base::ByteSize;
 use engine::{Batch, Cf, Engine, EngineConfig, LsmEngine, Op};
 use rand::rngs::SmallRng;
-use rand::{Rng, RngCore, SeedableRng};
+use rand::{Rng, RngExt, SeedableRng};
 
 use crate::common::{Model, assert_same, open_parallel, small, with_zstd};
 use crate::writer;

@@ -357,8 +357,8 @@ fn restarts_of_stores_and_of_pd_move_no_replicas() {
         if restarts_pd {
             cluster.bench.crash(0);
         }
-        for at in 190..200 {
-            cluster.regions[at].approximate_bytes = 0;
+        for region in &mut cluster.regions[190..200] {
+            region.approximate_bytes = 0;
         }
         for _ in 0..2 {
             for at in 0..if reports_zero { 200 } else { 190 } {

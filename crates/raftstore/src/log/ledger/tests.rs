@@ -1,7 +1,7 @@
 //! Compares the ledger with a model that lists every mark on a disk.
 
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::*;
 

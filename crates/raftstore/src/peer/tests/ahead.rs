@@ -1,6 +1,6 @@
 //! A leader whose own syncs do not complete.
 
-use rand::{RngCore, SeedableRng};
+use rand::{Rng, SeedableRng};
 
 use super::*;
 use crate::peer::ahead::{BYTES_MAX, ENTRIES_MAX};

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use raft::eraftpb::{Message, MessageType};
 use raft::{SnapshotStatus, StateRole};
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::{Disk, ELECTION_TICKS, HEARTBEAT_TICKS, Node};
 

@@ -11,8 +11,8 @@ use blob_store::Content;
 use bytes::{BufMut as _, Bytes, BytesMut};
 use client::Swap;
 use futures::TryStreamExt as _;
+use rand::RngExt as _;
 use rand::rngs::SmallRng;
-use rand::{Rng as _, SeedableRng as _};
 
 use super::{CHUNK, CHUNKED, Ferrite, INLINE, decode, references, sweep};
 use crate::tier::purge::begin_send;
@@ -43,7 +43,7 @@ pub(super) struct Upload {
 impl Upload {
     fn new(id: Id<'_>, head: Head, purged_ms: Option<u64>) -> Result<Upload, Error> {
         Ok(Upload {
-            id: sweep::upload_id(&id.key, WallTime::now().seconds(), SmallRng::from_os_rng().random()),
+            id: sweep::upload_id(&id.key, WallTime::now().seconds(), rand::make_rng::<SmallRng>().random()),
             head,
             count: u32::try_from(head.stored.div_ceil(CHUNK as u64)).map_err(|_| Error::TooLarge)?,
             written: 0,

@@ -11,7 +11,7 @@ use base64::prelude::{BASE64_STANDARD, Engine as _};
 use blob_store::Key;
 use build_cache::proto::reapi::Digest;
 use rand::rngs::SmallRng;
-use rand::{RngCore, SeedableRng};
+use rand::{Rng, SeedableRng};
 use tonic::transport::Channel;
 
 /// Generous, because the machine may be busy. Only a failing test waits this long.

@@ -6,8 +6,8 @@ use bytes::Bytes;
 use client::{KeyRange, ScanOptions};
 use futures::TryStreamExt as _;
 use parking_lot::Mutex;
+use rand::Rng as _;
 use rand::rngs::SmallRng;
-use rand::{RngCore as _, SeedableRng as _};
 use redis_model::glob_matches;
 
 use super::string::{SYNTAX, integer};
@@ -31,7 +31,7 @@ struct RecentPages {
 
 impl Default for Cursors {
     fn default() -> Self {
-        let next = (u64::from(SmallRng::from_os_rng().next_u32()) << 16) | 1;
+        let next = (u64::from(rand::make_rng::<SmallRng>().next_u32()) << 16) | 1;
         Cursors(Mutex::new(RecentPages {
             next,
             latest: VecDeque::new(),

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use base::WallTime;
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom as _;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 
 use super::generated;
 use super::rig::{Rig, combinations, concurrently, pipeline_raw};

@@ -4,7 +4,7 @@ use base::MonoTime;
 use history::check::{bank, lists, skew};
 use history::{History, Kind, Op, Read, Record, Txn, Write};
 use rand::rngs::SmallRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 
 use super::rig::{Rig, concurrently};
 use crate::harness::*;

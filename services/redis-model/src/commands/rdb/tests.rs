@@ -1,7 +1,7 @@
 //! Encodings that Redis 7.0 does not write, and malformed payloads. The comparison with Redis covers the others.
 
 use rand::rngs::SmallRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 
 use super::*;
 use crate::context::Failure;

@@ -292,7 +292,7 @@ impl Group {
     }
 
     fn destroy(self, cx: &mut Context<'_>, stream: &mut Value) -> Outcome<()> {
-        for tag in [b'p', b'c'] {
+        for tag in *b"pc" {
             for (subkey, _) in stream.range(cx, &Span::prefix(self.subkey(tag, &[])))? {
                 stream.remove(cx, &subkey)?;
             }

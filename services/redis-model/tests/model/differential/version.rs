@@ -115,6 +115,15 @@ fn remove_changed_fields(frame: &mut Frame) {
 
 fn is_idle_consumer(frame: &Frame) -> bool {
     let Frame::List(_, items) = frame else { return false };
-    let field = |name: &str| Some(items.chunks_exact(2).find(|pair| pair[0].text() == name.as_bytes())?[1].text());
+    let field = |name: &str| {
+        Some(
+            items
+                .as_chunks::<2>()
+                .0
+                .iter()
+                .find(|pair| pair[0].text() == name.as_bytes())?[1]
+                .text(),
+        )
+    };
     field("idle").or(field("seen-time")).is_some() && field("pel-count").or(field("pending")) == Some(b"0")
 }

@@ -5,8 +5,9 @@
 
 use std::collections::HashMap;
 
-use resvg::tiny_skia::{NonZeroRect, Rect, Transform};
-use resvg::usvg::filter::{Filter, Kind};
+use resvg::tiny_skia::{Rect, Transform};
+use resvg::usvg::filter::Filter;
+use resvg::usvg::filtra_types::Primitive;
 use resvg::usvg::{ClipPath, Group, Image, ImageKind, Mask, Node, Paint, Path, Pattern, Tree};
 
 use super::embedded::placeholder_index;
@@ -35,7 +36,7 @@ pub enum LimitError {
 pub fn check(tree: &Tree, transform: Transform, width: u32, height: u32) -> Result<HashMap<u32, f32>, LimitError> {
     let mut cost = Cost::default();
     let (width, height) = (width as f32, height as f32);
-    // Layers may be larger than the image, because content outside it can be blurred into it.
+    // Layers with filters may be larger than the image, because content outside it can be blurred into it.
     let bounds = Rect::from_xywh(-2.0 * width, -2.0 * height, 5.0 * width, 5.0 * height);
     let canvas = Canvas {
         bounds: bounds.ok_or(LimitError::Memory)?,
@@ -52,7 +53,7 @@ pub fn check(tree: &Tree, transform: Transform, width: u32, height: u32) -> Resu
 struct Canvas {
     width: f32,
     height: f32,
-    /// Layers are clipped to this rectangle.
+    /// Layers with filters are clipped to this rectangle, and others to the canvas.
     bounds: Rect,
     /// The bytes used by this canvas and those below it.
     held: f64,
@@ -139,10 +140,10 @@ impl Cost {
         if !group.should_isolate() {
             return self.children(group, transform, canvas);
         }
-        let Some((place, layer)) = layer(group.layer_bounding_box(), transform, canvas)? else {
+        let Some((transform, layer)) = layer(group, transform, canvas) else {
             return Ok(());
         };
-        let transform = Transform::from_translate(-place.left(), -place.top()).pre_concat(transform);
+        let layer = layer.holding(layer.pixels() * 4.0)?;
         // The layer is cleared, filled and composited.
         self.add(layer.pixels() * 5.0)?;
         self.children(group, transform, layer)?;
@@ -160,13 +161,13 @@ impl Cost {
 
     /// The renderer keeps the result of every primitive until the last one finishes.
     fn filter(&mut self, filter: &Filter, transform: Transform, layer: Canvas) -> Result<(), LimitError> {
-        let count = filter.primitives().len() as f64;
+        let count = filter.nodes().len() as f64;
         let layer = layer.holding(layer.pixels() * 4.0 * (count + 3.0))?;
-        for primitive in filter.primitives() {
-            if let Kind::Image(image) = primitive.kind() {
-                self.children(image.root(), transform, layer)?;
+        for node in filter.nodes() {
+            if let Primitive::Image(root) = &node.primitive {
+                self.children(root, transform, layer)?;
             }
-            self.add(layer.pixels() * weight(primitive.kind(), transform, layer))?;
+            self.add(layer.pixels() * weight(&node.primitive, node.inputs.len(), transform, layer))?;
         }
         Ok(())
     }
@@ -221,7 +222,10 @@ impl Cost {
         let edges = Edges::new(path, transform, canvas);
         if let Some(fill) = path.fill() {
             self.paint(fill.paint(), transform, canvas)?;
-            self.scan(canvas.visible(path.bounding_box().transform(transform)), edges)?;
+            self.scan(
+                canvas.visible(path.bounding_box().and_then(|rect| rect.transform(transform))),
+                edges,
+            )?;
         }
         if let Some(stroke) = path.stroke() {
             self.paint(stroke.paint(), transform, canvas)?;
@@ -235,7 +239,10 @@ impl Cost {
                 count: edges.count * 6.0,
                 rows: edges.rows * 3.0,
             };
-            self.scan(canvas.visible(path.stroke_bounding_box().transform(transform)), sides)?;
+            self.scan(
+                canvas.visible(path.stroke_bounding_box().and_then(|rect| rect.transform(transform))),
+                sides,
+            )?;
         }
         Ok(())
     }
@@ -290,44 +297,45 @@ impl Edges {
     }
 }
 
-/// Returns the position and canvas of a group's layer, or `None` if the layer is out of bounds.
-fn layer(rect: NonZeroRect, transform: Transform, canvas: Canvas) -> Result<Option<(Rect, Canvas)>, LimitError> {
-    let Some(rect) = rect.transform(transform) else {
-        return Ok(None);
-    };
-    let bounds = canvas.bounds;
-    let place = Rect::from_ltrb(
-        (rect.left() - 3.0).max(bounds.left()),
-        (rect.top() - 3.0).max(bounds.top()),
-        (rect.right() + 3.0).min(bounds.right()),
-        (rect.bottom() + 3.0).min(bounds.bottom()),
-    );
-    let Some(place) = place else { return Ok(None) };
+/// Returns the transform and the canvas of a group's layer, or `None` if the layer is out of bounds.
+fn layer(group: &Group, mut transform: Transform, canvas: Canvas) -> Option<(Transform, Canvas)> {
+    let (mut bounds, mut limit) = (canvas.bounds, Rect::from_xywh(0.0, 0.0, canvas.width, canvas.height)?);
+    if !group.filters().is_empty() {
+        // The layer is drawn upright, and is rotated and skewed when it is composited.
+        let Transform { sx, ky, kx, sy, .. } = transform;
+        let (x, y) = (sx.hypot(ky), kx.hypot(sy));
+        let upright = Transform::from_row(sx / x, ky / x, kx / y, sy / y, 0.0, 0.0).invert()?;
+        (transform, bounds) = (upright.pre_concat(transform), bounds.transform(upright)?);
+        limit = bounds;
+    }
+    let rect = group.layer_bounding_box()?.transform(transform)?;
+    let place = rect.to_rect().outset(3.0, 3.0)?.intersect(&limit)?;
+    let shift = Transform::from_translate(-place.left(), -place.top());
     let layer = Canvas {
         width: place.width(),
         height: place.height(),
+        bounds: bounds.transform(shift)?,
         ..canvas
     };
-    Ok(Some((place, layer.holding(layer.pixels() * 4.0)?)))
+    Some((shift.pre_concat(transform), layer))
 }
 
 /// Returns the cost of a filter primitive per pixel.
-fn weight(kind: &Kind, transform: Transform, layer: Canvas) -> f64 {
+fn weight(primitive: &Primitive<Group>, inputs: usize, transform: Transform, layer: Canvas) -> f64 {
     let (x, y) = transform.get_scale();
-    match kind {
-        Kind::Turbulence(turbulence) => 40.0 * f64::from(turbulence.num_octaves()),
-        Kind::ConvolveMatrix(convolve) => 4.0 * convolve.matrix().data().len() as f64,
+    match primitive {
+        Primitive::Turbulence(turbulence) => 40.0 * f64::from(turbulence.num_octaves.max(1)),
+        Primitive::ConvolveMatrix(convolve) => 4.0 * convolve.kernel.len() as f64,
         // Each pixel reads its whole neighbourhood.
-        Kind::Morphology(morphology) => {
-            let columns = (morphology.radius_x().get() * x * 2.0 + 1.0).min(layer.width);
-            let rows = (morphology.radius_y().get() * y * 2.0 + 1.0).min(layer.height);
+        Primitive::Morphology(morphology) => {
+            let columns = (morphology.radius_x.abs() * x * 2.0 + 1.0).min(layer.width);
+            let rows = (morphology.radius_y.abs() * y * 2.0 + 1.0).min(layer.height);
             2.0 * f64::from(columns) * f64::from(rows)
         }
-        Kind::DiffuseLighting(_) | Kind::SpecularLighting(_) => 40.0,
-        Kind::GaussianBlur(blur) => blurring(blur.std_dev_x().get() * x, blur.std_dev_y().get() * y),
-        Kind::DropShadow(shadow) => 10.0 + blurring(shadow.std_dev_x().get() * x, shadow.std_dev_y().get() * y),
-        Kind::Merge(merge) => 5.0 * (1.0 + merge.inputs().len() as f64),
-        _ => 15.0,
+        Primitive::DiffuseLighting(_) | Primitive::SpecularLighting(_) => 40.0,
+        Primitive::GaussianBlur(blur) => blurring(blur.std_dev_x * x, blur.std_dev_y * y),
+        Primitive::DropShadow(shadow) => 10.0 + blurring(shadow.std_dev_x * x, shadow.std_dev_y * y),
+        _ => 5.0 * (1.0 + inputs.max(2) as f64),
     }
 }
 
@@ -350,7 +358,7 @@ mod tests {
         let svg = format!(
             "<svg xmlns='http://www.w3.org/2000/svg' xmlns:xlink='http://www.w3.org/1999/xlink' width='100' height='100'>{inner}</svg>"
         );
-        let tree = Tree::from_str(&svg, &Default::default()).expect("valid");
+        let tree = Tree::from_str(&svg, &Default::default(), &Default::default()).expect("valid");
         let scale = side as f32 / 100.0;
         check(&tree, Transform::from_scale(scale, scale), side, side).map(drop)
     }

@@ -7,7 +7,7 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use resvg::usvg::{ImageKind, Options, Tree};
+use resvg::usvg::{ImageKind, Options, Resolvers, Tree};
 
 use super::decode_error;
 use crate::codec::{CodecError, Meta, png};
@@ -90,7 +90,9 @@ fn stretched(raster: ImageKind, (width, height): (u32, u32)) -> Result<ImageKind
     let size = format!("width='{width}' height='{height}'");
     let text =
         format!("<svg xmlns='http://www.w3.org/2000/svg' {size}><image {size} preserveAspectRatio='none' href='a'/></svg>");
-    let mut options = Options::default();
-    options.image_href_resolver.resolve_string = Box::new(move |_, _| Some(raster.clone()));
-    Tree::from_str(&text, &options).map(ImageKind::SVG).map_err(decode_error)
+    let mut resolvers = Resolvers::default();
+    resolvers.image_href.resolve_string = Box::new(move |_, _, _| Some(raster.clone()));
+    Tree::from_str(&text, &Options::default(), &resolvers)
+        .map(ImageKind::SVG)
+        .map_err(decode_error)
 }

@@ -2,8 +2,8 @@
 
 use std::sync::{Arc, OnceLock};
 
-use resvg::usvg::fontdb::{Database, FaceInfo, Family, ID, Query, Weight};
-use resvg::usvg::{Font, FontResolver};
+use resvg::usvg::fontdb::{Database, FaceInfo, Family, Query, Weight};
+use resvg::usvg::{Font, FontData, FontKey, FontResolver, FontdbResolver};
 
 use crate::config::SvgConfig;
 
@@ -15,19 +15,31 @@ const MONOSPACE: &[&str] = &["Courier New", "Liberation Mono", "DejaVu Sans Mono
 #[derive(Debug, Default)]
 pub struct Fonts {
     config: SvgConfig,
-    database: OnceLock<Arc<Database>>,
+    index: OnceLock<Index>,
+}
+
+/// The installed fonts. The key of a face is its position in `database`.
+#[derive(Debug)]
+pub(super) struct Index {
+    database: Arc<Database>,
+    library: FontdbResolver,
 }
 
 impl Fonts {
     pub fn new(config: &SvgConfig) -> Fonts {
         Fonts {
             config: config.clone(),
-            database: OnceLock::new(),
+            index: OnceLock::new(),
         }
     }
 
-    pub(super) fn database(&self) -> Arc<Database> {
-        self.database.get_or_init(|| Arc::new(self.load())).clone()
+    pub(super) fn index(&self) -> &Index {
+        self.index.get_or_init(|| {
+            let database = Arc::new(self.load());
+            let shared = database.clone();
+            let library = FontdbResolver::new(move || shared);
+            Index { database, library }
+        })
     }
 
     fn load(&self) -> Database {
@@ -57,40 +69,52 @@ impl Fonts {
     }
 }
 
-/// Chooses the first installed family of `font`, or else a generic family that resembles the requested one.
-pub(super) fn select(font: &Font, database: &mut Arc<Database>) -> Option<ID> {
-    let found = FontResolver::default_font_selector()(font, database)?;
-    let names: Vec<String> = font
-        .families()
-        .iter()
-        .map(|family| family.to_string().to_lowercase())
-        .collect();
-    let mentions = |words: &[&str]| names.iter().any(|name| words.iter().any(|word| name.contains(word)));
-    let face = database.face(found)?;
-    // The library falls back to serif, whereas most missing fonts (Arial, Helvetica, Inter) are sans-serif.
-    let serif = database.family_name(&Family::Serif);
-    if face.families.iter().all(|(name, _)| name != serif) || mentions(&["serif", "times", "georgia", &serif.to_lowercase()]) {
-        return Some(found);
+impl Index {
+    /// Chooses the first installed family of `font`, or else a generic family that resembles the requested one.
+    pub fn select(&self, font: &Font) -> Option<FontKey> {
+        let found = self.library.select_font(font)?;
+        let names = Vec::from_iter(font.families().iter().map(|family| family.to_string().to_lowercase()));
+        let mentions = |words: &[&str]| names.iter().any(|name| words.iter().any(|word| name.contains(word)));
+        let face = self.face(found)?;
+        // The library falls back to serif, whereas most missing fonts (Arial, Helvetica, Inter) are sans-serif.
+        let serif = self.database.family_name(&Family::Serif);
+        if face.families.iter().all(|(name, _)| name != serif) || mentions(&["serif", "times", "georgia", &serif.to_lowercase()])
+        {
+            return Some(found);
+        }
+        let family = if mentions(&["mono", "courier", "consolas"]) {
+            Family::Monospace
+        } else {
+            Family::SansSerif
+        };
+        let id = self.database.query(&Query {
+            families: &[family],
+            weight: Weight(font.weight()),
+            stretch: face.stretch,
+            style: face.style,
+        })?;
+        self.faces().find_map(|(key, face)| (face.id == id).then_some(key))
     }
-    let family = if mentions(&["mono", "courier", "consolas"]) {
-        Family::Monospace
-    } else {
-        Family::SansSerif
-    };
-    database.query(&Query {
-        families: &[family],
-        weight: Weight(font.weight()),
-        stretch: face.stretch,
-        style: face.style,
-    })
-}
 
-/// Finds a font that has `character` and is not in `tried`, preferably in the style of the first of those.
-pub(super) fn select_fallback(character: char, tried: &[ID], database: &mut Arc<Database>) -> Option<ID> {
-    let style = |face: &FaceInfo| (face.weight, face.style, face.stretch);
-    let original = style(database.face(*tried.first()?)?);
-    let other_styles = database.faces().filter(|face| style(face) != original).map(|face| face.id);
-    let excluded: Vec<ID> = tried.iter().copied().chain(other_styles).collect();
-    let search = FontResolver::default_fallback_selector();
-    search(character, &excluded, database).or_else(|| search(character, tried, database))
+    /// Finds a font that has `character` and is not in `tried`, preferably in the style of the first of those.
+    pub fn select_fallback(&self, character: char, font: &Font, tried: &[FontKey]) -> Option<FontKey> {
+        let style = |face: &FaceInfo| (face.weight, face.style, face.stretch);
+        let original = style(self.face(*tried.first()?)?);
+        let other_styles = self.faces().filter(|(_, face)| style(face) != original).map(|(key, _)| key);
+        let excluded = Vec::from_iter(tried.iter().copied().chain(other_styles));
+        let search = |excluded| self.library.select_fallback(character, font, excluded);
+        search(&excluded).or_else(|| search(tried))
+    }
+
+    pub fn load(&self, key: FontKey) -> Option<FontData> {
+        self.library.load(key)
+    }
+
+    fn faces(&self) -> impl Iterator<Item = (FontKey, &FaceInfo)> {
+        (0..).map(FontKey).zip(self.database.faces())
+    }
+
+    fn face(&self, key: FontKey) -> Option<&FaceInfo> {
+        self.database.faces().nth(key.0 as usize)
+    }
 }

@@ -3,10 +3,9 @@
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use resvg::usvg::{FontResolver, ImageHrefResolver, ImageKind, Options, Tree};
+use resvg::usvg::{Font, FontData, FontKey, FontResolver, ImageHrefResolver, ImageKind, Options, Resolvers, Tree};
 
 use super::embedded::Images;
-use super::fonts::{select, select_fallback};
 use super::{BYTES_MAX, Fonts, decode_error, expansion, xml};
 use crate::codec::CodecError;
 
@@ -80,19 +79,15 @@ impl Parser<'_> {
             size.ok_or_else(|| Failure::OverBudget(decode_error("its text and references expand to too many elements")))?;
         state.elements += size.count;
         drop(state);
-        let mut options = Options {
-            image_href_resolver: ImageHrefResolver {
-                resolve_data: Box::new(|_, data, _| self.image(data, nesting, depth_left - size.height)),
+        let resolvers = Resolvers {
+            image_href: ImageHrefResolver {
+                resolve_data: Box::new(|_, data, _, _| self.image(data, nesting, depth_left - size.height)),
                 // Files and URLs are never loaded.
-                resolve_string: Box::new(|_, _| None),
+                resolve_string: Box::new(|_, _, _| None),
             },
-            font_resolver: self.font_resolver(),
-            ..Options::default()
+            font: self,
         };
-        if document.descendants().any(|node| node.has_tag_name("text")) {
-            options.fontdb = self.context.fonts.database();
-        }
-        Tree::from_xmltree(&document, &options).map_err(|error| Failure::Unreadable(decode_error(error)))
+        Tree::from_xmltree(&document, &Options::default(), &resolvers).map_err(|error| Failure::Unreadable(decode_error(error)))
     }
 
     fn image(&self, data: Arc<Vec<u8>>, nesting: usize, depth_left: usize) -> Option<ImageKind> {
@@ -116,30 +111,6 @@ impl Parser<'_> {
         }
     }
 
-    fn font_resolver(&self) -> FontResolver<'_> {
-        FontResolver {
-            select_font: Box::new(move |font, database| {
-                if self.should_stop() {
-                    return None;
-                }
-                select(font, database).ok_or_else(|| self.fail(NO_FONTS)).ok()
-            }),
-            select_fallback: Box::new(move |character, tried, database| {
-                if self.should_stop() {
-                    return None;
-                }
-                let found = select_fallback(character, tried, database);
-                // A missing symbol is drawn as a box, but missing letters make the text unreadable.
-                if found.is_none() && character.is_alphabetic() && select_fallback(character, &tried[..1], database).is_none() {
-                    self.fail(decode_error(format!(
-                        "no font has the character {character:?}: install one, or add it to svg.font-dirs"
-                    )));
-                }
-                found
-            }),
-        }
-    }
-
     fn should_stop(&self) -> bool {
         if (self.context.cancelled)() {
             self.fail(decode_error("the request was cancelled"));
@@ -149,5 +120,38 @@ impl Parser<'_> {
 
     fn fail(&self, error: CodecError) {
         self.state.lock().error.get_or_insert(error);
+    }
+}
+
+impl FontResolver for Parser<'_> {
+    fn select_font(&self, font: &Font) -> Option<FontKey> {
+        if self.should_stop() {
+            return None;
+        }
+        self.context
+            .fonts
+            .index()
+            .select(font)
+            .ok_or_else(|| self.fail(NO_FONTS))
+            .ok()
+    }
+
+    fn select_fallback(&self, character: char, font: &Font, tried: &[FontKey]) -> Option<FontKey> {
+        if self.should_stop() {
+            return None;
+        }
+        let search = |tried| self.context.fonts.index().select_fallback(character, font, tried);
+        let found = search(tried);
+        // A missing symbol is drawn as a box, but missing letters make the text unreadable.
+        if found.is_none() && character.is_alphabetic() && search(&tried[..1]).is_none() {
+            self.fail(decode_error(format!(
+                "no font has the character {character:?}: install one, or add it to svg.font-dirs"
+            )));
+        }
+        found
+    }
+
+    fn load(&self, key: FontKey) -> Option<FontData> {
+        self.context.fonts.index().load(key)
     }
 }

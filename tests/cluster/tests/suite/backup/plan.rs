@@ -1,7 +1,7 @@
 //! A restore that cannot finish changes nothing, and one that can does not need every store.
 
 use rand::rngs::SmallRng;
-use rand::{RngCore, SeedableRng};
+use rand::{Rng, SeedableRng};
 
 use super::*;
 

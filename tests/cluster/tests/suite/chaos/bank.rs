@@ -14,7 +14,7 @@ use bytes::Bytes;
 use client::{Api, ClientOptions, Error, Hint, TxnClient, TxnOptions};
 use parking_lot::Mutex;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use serde_json::Value;
 use test_cluster::{Cluster, rows};
 use tokio::task::JoinSet;

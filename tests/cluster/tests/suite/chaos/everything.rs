@@ -57,7 +57,7 @@ use parking_lot::Mutex;
 use plan::Shape;
 use probes::Probes;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use table::Table;
 use test_cluster::Cluster;
 use testbed::Testbed;

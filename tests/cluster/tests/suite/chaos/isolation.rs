@@ -18,7 +18,7 @@ use history::{Op, Operation, Outcome, Read, Txn, Write};
 use parking_lot::Mutex;
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use test_cluster::{Cluster, TIMEOUT};
 use tokio::task::JoinSet;
 

@@ -9,7 +9,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use client::{ClientOptions, RawClient};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use test_cluster::{Cluster, Launch, Part, TIMEOUT};
 
 use crate::chaos::disk::Disk;

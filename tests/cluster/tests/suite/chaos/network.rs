@@ -19,7 +19,7 @@ use bytes::Bytes;
 use client::{ClientOptions, RawClient, TxnClient};
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use test_cluster::{Cluster, Host, Part};
 
 use self::fault::{Fault, Kind};

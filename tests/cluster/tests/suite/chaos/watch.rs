@@ -12,7 +12,7 @@ use bytes::Bytes;
 use client::{ChangeBatch, ChangeKind, ClientOptions, KeyRange, RawClient, TxnClient, WatchError, WatchOptions};
 use futures::TryStreamExt;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use test_cluster::Cluster;
 use tokio::sync::watch;
 use tokio::task::JoinSet;

@@ -121,10 +121,10 @@ fn etcdctl_election_survives_member_restarts() {
     while candidates() < 2 {
         assert!(MonoTime::now() < deadline, "the second candidate did not campaign");
     }
-    for node in 0..3 {
-        cluster.nodes[node].kill();
-        cluster.nodes[node].start();
-        cluster.nodes[node].must_be_ready();
+    for node in &mut cluster.nodes[..3] {
+        node.kill();
+        node.start();
+        node.must_be_ready();
     }
     let mut observer = start(&cluster, &["elect", "--listen", "owner"]);
     assert_eq!(lines(&mut observer, 2)[1], "one", "it is kept alive");

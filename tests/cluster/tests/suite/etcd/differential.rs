@@ -9,7 +9,7 @@ use proto::etcdserverpb::watch_client::WatchClient;
 use proto::mvccpb::Event;
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tempfile::TempDir;
 
 use super::watches::create;
@@ -161,7 +161,7 @@ impl Random {
             target,
             key: self.key(),
             range_end: if self.flag() { self.end() } else { Bytes::new() },
-            target_union: Some(reported).filter(|_| !self.rng.random_ratio(1, 20)),
+            target_union: (!self.rng.random_ratio(1, 20)).then_some(reported),
         }
     }
 
@@ -261,7 +261,7 @@ async fn random_requests_get_the_same_responses_as_from_etcd() {
     let channels = [&ours, &connect(&etcd.address).await.expect("it runs")];
     let number = |name: &str| std::env::var(name).ok().and_then(|value| value.parse().ok());
     let seed = number("FERRITE_ETCD_SEED").unwrap_or_else(|| match number("FERRITE_ETCD_REQUESTS") {
-        Some(_) => SmallRng::from_os_rng().random(),
+        Some(_) => rand::make_rng::<SmallRng>().random(),
         None => 1,
     });
     let requests = number("FERRITE_ETCD_REQUESTS").unwrap_or(REQUESTS);

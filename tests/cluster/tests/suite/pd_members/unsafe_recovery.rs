@@ -150,10 +150,10 @@ async fn one_of_five_is_behind(start: Start) -> (Cluster, tempfile::NamedTempFil
 /// Starts three new, empty stores, and waits until every region has a replica on each of them and on the stores in `left`.
 fn replace_three(cluster: &mut Cluster, left: &[u64]) {
     let mut stores = left.to_vec();
-    for node in 3..=5 {
-        cluster.nodes[node].start();
-        cluster.nodes[node].must_be_ready();
-        stores.push(cluster.nodes[node].store_id());
+    for node in &mut cluster.nodes[3..=5] {
+        node.start();
+        node.must_be_ready();
+        stores.push(node.store_id());
     }
     must_be_placed_on(cluster, &stores);
 }

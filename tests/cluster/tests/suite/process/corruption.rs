@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use client::{ClientOptions, RawClient};
 use rand::rngs::SmallRng;
-use rand::{RngCore, SeedableRng};
+use rand::{Rng, SeedableRng};
 
 use crate::process::{Server, TIMEOUT, assert_rejected, must, run_in};
 

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use client::{ClientOptions, RawClient, TxnClient, TxnOptions};
 use rand::rngs::StdRng;
-use rand::{RngCore, SeedableRng};
+use rand::{Rng, SeedableRng};
 use test_cluster::{self, Cluster, Host, Part, SmallDisk};
 
 use crate::process::must;

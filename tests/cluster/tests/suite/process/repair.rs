@@ -7,7 +7,7 @@ use bytes::Bytes;
 use client::{ClientOptions, RawClient, ScanOptions};
 use futures::TryStreamExt;
 use rand::rngs::StdRng;
-use rand::{RngCore, SeedableRng};
+use rand::{Rng, SeedableRng};
 use test_cluster::{self, Cluster, Node};
 
 use crate::process::must;

@@ -8,7 +8,7 @@ use client::{Api, ClientOptions, Keyspace, RawClient, TxnClient, TxnOptions};
 use dashboard::Condition::{DiskFull, DiskLow};
 use dashboard::Reason;
 use rand::rngs::StdRng;
-use rand::{RngCore, SeedableRng};
+use rand::{Rng, SeedableRng};
 use tempfile::TempDir;
 use test_cluster::{Node, SmallDisk};
 use tokio::runtime::Runtime;

@@ -8,7 +8,7 @@ use dashboard::Condition::{ClockSkew, EtcdAlmostFull, EtcdFull, GcStalled, Keysp
 use proto::etcdserverpb::kv_client::KvClient;
 use proto::etcdserverpb::{DeleteRangeRequest, PutRequest};
 use rand::rngs::StdRng;
-use rand::{RngCore, SeedableRng};
+use rand::{Rng, SeedableRng};
 use tokio::runtime::Runtime;
 
 use super::{Outcome, Site};

@@ -12,7 +12,7 @@ use cluster_tests::goal;
 use futures::TryStreamExt;
 use proto::kvrpcpb::{BatchRollbackRequest, Mutation, Op, PrewriteRequest};
 use rand::rngs::StdRng;
-use rand::{RngCore, SeedableRng};
+use rand::{Rng, SeedableRng};
 
 use super::replica::at_leader;
 use super::{Setup, wait_until};
@@ -80,7 +80,7 @@ async fn a_large_transaction_is_written_in_bounded_memory() {
             // A read that times out on live locks has observed nothing.
             if let Ok(pairs) = other.snapshot(ts).batch_get(ends).await {
                 assert!(pairs.is_empty() || pairs.len() == 2, "half a transaction is seen at {ts}");
-                last = Some(ts).filter(|_| pairs.is_empty()).or(last);
+                last = pairs.is_empty().then_some(ts).or(last);
                 looks.fetch_add(1, Relaxed);
             }
             tokio::time::sleep(Duration::from_millis(100)).await;

@@ -10,7 +10,7 @@ use proto::cdcpb::IdleSetChange;
 use proto::cdcpb::event::{LogType, Row as WireRow};
 use rand::rngs::SmallRng;
 use rand::seq::SliceRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::*;
 use crate::keys::min_end;

@@ -9,7 +9,7 @@ use base::WallTime;
 use crypto::{Keyring, MasterKey, MasterKeys};
 use rand::distr::Alphanumeric;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use crate::disk::{Disk, page_cache};
 use crate::lsm::sst::{Access, BlockPosition, Codec, Files, Layout, Output, Sst, SstCursor, key_hash, tables_dir};

@@ -10,7 +10,7 @@ use base::Ts;
 use base::apply::{decode_counter, encode_counter};
 use client::{Applied, Check, Entry, Error, Mutation, Outcome, ReadFrom, RunOptions, Transaction};
 use futures::future::join_all;
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 
 use super::settle::{Function, outcome_of, random_options, read_entries, run_function};

@@ -13,7 +13,7 @@ use base::MonoTime;
 use client::{Api, ClientOptions, Isolation, Mutation, RawClient, TxnClient};
 use history::{Outcome, Read, Txn};
 use parking_lot::Mutex;
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 use serde_json::{Value, json};
 use tokio::task::JoinSet;

@@ -11,7 +11,7 @@ use anyhow::{Context, Result, bail, ensure};
 use base::{MonoTime, Ts};
 use bytes::Bytes;
 use client::{Applied, Entry, Error, Mutation, Outcome, ReadFrom, Transaction};
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 use serde_json::Value;
 
@@ -64,7 +64,9 @@ impl Leases {
         Put {
             value: value::of(&key, self.written, random.random_range(30..600)).into(),
             key,
-            ttl: Some(Duration::from_millis(random.random_range(500..8000))).filter(|_| random.random_ratio(3, 4)),
+            ttl: random
+                .random_ratio(3, 4)
+                .then_some(Duration::from_millis(random.random_range(500..8000))),
         }
     }
 

@@ -3,7 +3,7 @@
 //! A *directed link* consists of the connections that one node opens to another. It breaks as it would behind a firewall, so the
 //! connections in the other direction keep working.
 
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
 

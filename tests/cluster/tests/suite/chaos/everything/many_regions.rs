@@ -10,7 +10,7 @@ use bytes::Bytes;
 use client::{Error, Hint, TxnOptions};
 use futures::future::try_join_all;
 use parking_lot::Mutex;
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 use serde_json::json;
 use test_cluster::Cluster;

@@ -18,7 +18,7 @@ use std::ops::{Range, RangeInclusive};
 
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom, SliceRandom};
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 /// The node of PD's first member, whose faults hit all members. The stores follow it, and then the other members.
 pub const PD: usize = 0;

@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use base::{MonoTime, Ts};
 use client::{Entry, Error, Hint, Outcome, ReadFrom, RunOptions, RunStep, Transaction, TxnClient, TxnOptions};
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 
 use super::table::if_available;

@@ -8,7 +8,7 @@ use base::MonoTime;
 use bytes::Bytes;
 use client::{Error, Hint, Pair, ReadFrom, ScanOptions, TxnOptions};
 use futures::TryStreamExt;
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 
 use super::probes::is_probe;

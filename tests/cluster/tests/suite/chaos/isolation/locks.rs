@@ -14,7 +14,7 @@ use client::{AbortKind, Applied, Entry, Error, KeyRange, Lease, LeaseOptions, Mu
 use futures::TryStreamExt;
 use history::Outcome;
 use parking_lot::Mutex;
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 
 use super::outcome_of;

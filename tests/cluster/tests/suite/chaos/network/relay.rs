@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use base::MonoTime;
+use rand::RngExt;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::net::{TcpListener, TcpStream};
@@ -36,7 +36,7 @@ pub async fn run(from: SocketAddr, to: SocketAddr, delay: Duration) -> Result<()
 fn carry(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, delay: Duration) {
     let (sender, mut parts) = mpsc::channel::<(MonoTime, Vec<u8>)>(PARTS_MAX);
     tokio::spawn(async move {
-        let mut random = SmallRng::from_os_rng();
+        let mut random = rand::make_rng::<SmallRng>();
         let mut due = MonoTime::default();
         loop {
             let mut part = Vec::with_capacity(PART_BYTES);

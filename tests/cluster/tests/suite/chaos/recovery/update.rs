@@ -14,7 +14,7 @@ use base::apply::{decode_counter, encode_counter};
 use base::{Ts, WallTime};
 use bytes::Bytes;
 use client::{Applied, Check, Error, Hint, KeyRange, Mutation, Outcome, RunOptions, Transaction, TxnClient};
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 
 use super::site::{DEADLINE, Values, named};

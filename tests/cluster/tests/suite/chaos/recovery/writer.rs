@@ -14,7 +14,7 @@ use base::Ts;
 use client::TxnOptions;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tokio::runtime::Handle;
 
 use super::site::{SPLIT_KEYS, Values};
@@ -135,7 +135,7 @@ fn update(term: &Term, mut keys: Vec<String>, may_count: bool, random: &mut StdR
 }
 
 fn random_values(term: &Term, keys: &[String], random: &mut StdRng) -> Values {
-    let keys = Vec::from_iter(keys.choose_multiple(random, KEYS_PER_WRITE));
+    let keys = Vec::from_iter(keys.sample(random, KEYS_PER_WRITE));
     let mut values = Values::new();
     for key in keys {
         values.insert(key.clone(), random.random_ratio(5, 6).then(|| term.new_value(key)));

@@ -5,7 +5,7 @@ use std::time::Duration;
 use base::MonoTime;
 use client::{Applied, ClientOptions, LeaseOptions, Mutation, RawClient, TxnClient, TxnOptions};
 use rand::rngs::SmallRng;
-use rand::{RngCore, SeedableRng};
+use rand::{Rng, SeedableRng};
 use serde_json::Value;
 use test_cluster::{Cluster, TIMEOUT};
 

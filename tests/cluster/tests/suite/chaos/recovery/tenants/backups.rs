@@ -203,7 +203,7 @@ impl World {
             for keyspace in keyspaces {
                 let saved = Saved {
                     from: from.to_owned(),
-                    taken: Some(Window::up_to(world.now()?)).filter(|_| !from.contains("--to-time")),
+                    taken: (!from.contains("--to-time")).then_some(Window::up_to(world.now()?)),
                     keyspace: keyspace.as_ref().map(|name| keyspace_id(&world.primary, name)).transpose()?,
                     has_gaps: false,
                 };

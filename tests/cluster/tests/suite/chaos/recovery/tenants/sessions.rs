@@ -8,7 +8,7 @@ use anyhow::{Context, Result, bail, ensure};
 use base::{Ts, WallTime};
 use client::{Applied, ExactEntry, KeyRange, Mutation, ScanOptions, TxnClient, TxnOptions};
 use futures::TryStreamExt;
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 
 use super::{On, World};
