@@ -136,7 +136,7 @@ impl Call {
         let length = messages.next_length().await?.ok_or_else(no_message)?;
         if length <= METER.uncounted_bytes && !messages.is_compressed() {
             let message = messages.take().await?;
-            messages.skip_rest().await?;
+            messages.finish().await?;
             return Ok(Some((message, None)));
         }
         Ok(match (METER.read)(&mut messages, length).await? {

@@ -128,11 +128,12 @@ impl Budget {
 
     async fn read_unary(&'static self, messages: &mut Messages, length: usize) -> Result<(Bytes, Memory), Status> {
         let Some(reservation) = self.pool(length).try_reserve(length) else {
-            messages.skip_rest().await?;
+            messages.skip().await?;
+            messages.finish().await?;
             return Ok((Bytes::new(), Memory::Denied));
         };
         let message = reservation.read(messages).await?;
-        reservation.unless_stalled(messages.skip_rest()).await?;
+        reservation.unless_stalled(messages.finish()).await?;
         let reservation = if message.len() > length {
             // It was compressed.
             drop(reservation);

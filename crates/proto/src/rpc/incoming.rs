@@ -8,7 +8,6 @@ use std::pin::Pin;
 use std::sync::Arc;
 
 use bytes::{Buf, Bytes, BytesMut};
-use http::HeaderMap;
 use http_body::Frame;
 use http_body_util::BodyExt;
 use prost::Message;
@@ -77,8 +76,6 @@ pub struct Messages {
     bytes_max: usize,
     /// Received bytes that were not consumed yet. They start with the prefix of the next message.
     buffer: BytesMut,
-    /// Complete once there is no further message.
-    pub(super) trailers: HeaderMap,
 }
 
 impl Messages {
@@ -89,7 +86,6 @@ impl Messages {
             encoding,
             bytes_max,
             buffer: BytesMut::new(),
-            trailers: HeaderMap::new(),
         }
     }
 
@@ -133,15 +129,8 @@ impl Messages {
         Ok(framed)
     }
 
-    /// Reads and discards all further messages, without memory for them.
-    pub async fn skip_rest(&mut self) -> Result<(), Status> {
-        while self.next_length().await?.is_some() {
-            self.skip().await?;
-        }
-        Ok(())
-    }
-
-    async fn skip(&mut self) -> Result<(), Status> {
+    /// Reads and discards the announced message, without memory for it.
+    pub async fn skip(&mut self) -> Result<(), Status> {
         let mut left = PREFIX + self.length()?;
         while left > self.buffer.len() {
             left -= self.buffer.len();
@@ -154,16 +143,21 @@ impl Messages {
         Ok(())
     }
 
+    /// Waits for the end of a request that has only one message.
+    pub async fn finish(&mut self) -> Result<(), Status> {
+        match self.next_length().await? {
+            Some(_) => Err(Status::internal("the request has more than one message")),
+            None => Ok(()),
+        }
+    }
+
     /// Reads until `bytes` bytes are buffered. Returns false if the body ends first.
     async fn wait_for(&mut self, bytes: usize) -> Result<bool, Status> {
         while self.buffer.len() < bytes {
             match self.body.frame().await.transpose()?.map(Frame::into_data) {
                 Some(Ok(data)) => self.buffer.extend_from_slice(&data),
-                Some(Err(last)) => {
-                    self.trailers = last.into_trailers().unwrap_or_default();
-                    return Ok(false);
-                }
-                None => return Ok(false),
+                // Trailers are ignored, because they would replace headers that have been checked.
+                Some(Err(_)) | None => return Ok(false),
             }
         }
         Ok(true)

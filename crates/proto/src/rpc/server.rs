@@ -216,7 +216,7 @@ pub fn unknown(service: &str) -> HttpResponse<Body> {
     Status::unimplemented(format!("{service} has no such RPC")).into_http()
 }
 
-/// Receives the encoded message of a unary request. Further messages are read and discarded.
+/// Receives the encoded message of a unary request.
 async fn receive(request: HttpRequest<Body>, limits: Limits) -> Result<Request<Bytes>, Status> {
     let (mut head, body) = request.into_parts();
     let mut messages = Messages::new(body, encoding(&head.headers)?, limits.received_bytes);
@@ -229,11 +229,10 @@ async fn receive(request: HttpRequest<Body>, limits: Limits) -> Result<Request<B
         }
         _ => {
             let message = messages.take().await?;
-            messages.skip_rest().await?;
+            messages.finish().await?;
             message
         }
     };
-    head.headers.extend(messages.trailers);
     Ok(Request::from_parts(
         MetadataMap::from_headers(head.headers),
         head.extensions,

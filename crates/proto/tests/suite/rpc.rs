@@ -219,14 +219,6 @@ fn responses_match_tonic() {
                 ..plain.clone()
             },
         ),
-        (
-            "a second message",
-            Sent::frames([get_request("first"), get_request("second")]),
-        ),
-        (
-            "two in a frame",
-            Sent::frames([[get_request("first"), get_request("second")].concat()]),
-        ),
         ("compressed", compressed("gzip", GREETING)),
     ];
     for (case, sent) in cases {
@@ -329,6 +321,12 @@ fn error_codes_match_tonic() {
             Code::Internal,
             Sent::frames([whole.clone(), whole[..9].to_vec()]),
         ),
+        (
+            "a second message",
+            Code::Internal,
+            Sent::frames([whole.clone(), whole.clone()]),
+        ),
+        ("two in a frame", Code::Internal, Sent::frames([whole.repeat(2)])),
         ("no protobuf", Code::Internal, Sent::frames([framed(0, 2, b"\xff\xff")])),
         ("an unknown flag", Code::Internal, Sent::frames([framed(2, 3, b"abc")])),
         (
