@@ -1,5 +1,7 @@
 /** A client for Ferrite and TiKV. All calls return promises and can be cancelled with an AbortSignal. */
 
+/// <reference types="node" />
+
 import type { Key, WriteOptions } from './lib/database.js'
 
 export * from './lib/database.js'

@@ -129,7 +129,7 @@ fn tsc(paths: &[&str]) -> Result<Outcome> {
     let modules = tools::npm("typescript", &TYPESCRIPT_TOOLS)?.join("node_modules");
     let mut tsc = in_root(modules.join(".bin/tsc"));
     tsc.args(["--noEmit", "--strict", "--target", "es2025", "--module", "nodenext"]);
-    tsc.args(["--allowJs", "--checkJs"]);
+    tsc.args(["--allowJs", "--checkJs", "--types", "node"]);
     stage::run(tsc.arg("--typeRoots").arg(modules.join("@types")).args(paths))
 }
 

@@ -70,7 +70,16 @@ fn build_std(triple: &str, sysroot: &Path) -> Result<()> {
     }
     stage::must(&mut cargo)?;
     let libraries = workspace::empty_dir(sysroot.join(format!("lib/rustlib/{triple}/lib")))?;
-    fs::rename(package.join(format!("target/{triple}/release/deps")), libraries)?;
+    for built in fs::read_dir(package.join(format!("target/{triple}/release/build")))? {
+        for unit in fs::read_dir(built?.path())? {
+            for file in fs::read_dir(unit?.path().join("out"))? {
+                let file = file?;
+                if file.path().extension().is_some_and(|kind| kind == "rlib" || kind == "rmeta") {
+                    fs::rename(file.path(), libraries.join(file.file_name()))?;
+                }
+            }
+        }
+    }
     Ok(fs::remove_dir_all(package)?)
 }
 

@@ -115,7 +115,8 @@ impl Host {
 /// Returns the `ferrite` binary for tests: the one that cargo names, or else `FERRITE_BIN`, or else that of the same build.
 pub fn binary() -> Result<PathBuf> {
     let test = std::env::current_exe()?;
-    let build = test.ancestors().nth(2).context("tests are in <target>/<profile>/deps")?;
+    let build = test.ancestors().nth(5);
+    let build = build.context("tests are in <target>/<profile>/build/<package>/<hash>/out")?;
     let named = ["CARGO_BIN_EXE_ferrite", "FERRITE_BIN"]
         .into_iter()
         .find_map(std::env::var_os);

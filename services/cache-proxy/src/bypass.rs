@@ -15,7 +15,7 @@ use anyhow::Context as _;
 use dpdk::{Attachment, Port};
 use netstack::{Driver, DropReason, Stack, Stats, TcpStream};
 use parking_lot::Mutex;
-use rand::{RngExt as _, SeedableRng as _};
+use rand::RngExt as _;
 use tokio::sync::Notify;
 
 use crate::clock;

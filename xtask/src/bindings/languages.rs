@@ -96,7 +96,8 @@ impl Language {
                 let class = program[..1].to_uppercase() + &program[1..];
                 // A fixed, pre-touched heap keeps normal heap growth from looking like a leak.
                 format!(
-                    "java -Xms64m -Xmx64m -XX:+AlwaysPreTouch -cp {built}/ferrite-client.jar:{built}/tests io.ferrite.client.{class}"
+                    "java --enable-native-access=ALL-UNNAMED -Xms64m -Xmx64m -XX:+AlwaysPreTouch \
+                     -cp {built}/ferrite-client.jar:{built}/tests io.ferrite.client.{class}"
                 )
             }
             // The heap is limited for the same reason.

@@ -12,10 +12,14 @@ fn package_dir() -> &'static Path {
     &DIR
 }
 
-/// Returns the directory of this build's binaries.
+/// Returns the directory of the latest build of the library. `cargo test` leaves it next to the directory of this test.
 fn built() -> PathBuf {
     let test = std::env::current_exe().expect("this binary");
-    test.ancestors().nth(2).expect("is in <target>/<profile>/deps").to_owned()
+    let package = test.ancestors().nth(3).expect("is in <package>/<hash>/out");
+    let units = std::fs::read_dir(package).expect("the directory can be listed");
+    let dirs = units.map(|unit| unit.expect("an entry").path().join("out"));
+    let builds = dirs.filter_map(|dir| Some((dir.join("libferrite_client.so").metadata().ok()?.modified().ok()?, dir)));
+    builds.max().expect("cargo builds the library before its tests").1
 }
 
 fn compile(dir: &Path, libraries: &[&str]) -> PathBuf {
@@ -39,8 +43,7 @@ fn compile(dir: &Path, libraries: &[&str]) -> PathBuf {
 fn a_c_program_uses_the_whole_interface() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let ferrite = test_cluster::binary().expect("is built");
-    // Cargo puts a test's dependencies here.
-    let built = built().join("deps");
+    let built = built();
     let dynamic = built.join("libferrite_client.so").display().to_string();
     let archive = built.join("libferrite_client.a").display().to_string();
     for libraries in [&[dynamic.as_str()][..], &[&archive, "-lm", "-ldl"]] {

@@ -415,7 +415,7 @@ mod tests {
                 LimitError::Work,
             ),
             ("many results", filter("<feFlood/>", 40), 1500, LimitError::Memory),
-            ("layers within layers", nested("opacity='0.5'", 100), 300, LimitError::Memory),
+            ("layers within layers", nested("opacity='0.5'", 100), 1000, LimitError::Memory),
             (
                 "layers one after the other",
                 nested("opacity='0.5'", 1).repeat(3000),

@@ -16,6 +16,7 @@ final class Native {
     private Native() {}
 
     /** Loads the library from the path in the property {@code ferrite.client.library}, or else from the jar. */
+    @SuppressWarnings("restricted")
     private static void load() {
         String given = System.getProperty("ferrite.client.library");
         if (given != null) {
