@@ -43,16 +43,8 @@ jobs:
           init-shell: none
       - name: Install the toolchains that are newer than Debian's
         run: |
-          micromamba create --quiet --yes --prefix /usr/local/toolchains --override-channels --channel conda-forge \
-            python=3.15 go-nocgo=1.27 openjdk=25 maven=3.10 nodejs=26 cmake=4.4 gcc=16 gxx=16
+          .ci/toolchains /
           micromamba clean --quiet --yes --all
-          # These compilers must use the system's headers and libraries.
-          for program in cc gcc c++ g++; do
-            printf '#!/bin/sh\nexec /usr/local/toolchains/bin/x86_64-conda-linux-gnu-%s --sysroot=/ "$@"\n' "$program" \
-              >"/usr/local/bin/$program"
-            chmod +x "/usr/local/bin/$program"
-            rm -f "/usr/local/toolchains/bin/$program"
-          done
           echo /usr/local/toolchains/bin >>"$GITHUB_PATH"
       - name: Prepare Rust and git
         run: |

@@ -5,11 +5,12 @@ use crate::workspace::CLUSTER_TESTS;
 /// A program name or an absolute path, and the Debian package that provides it.
 pub type Need = (&'static str, &'static str);
 
-/// A program, the flag that prints its version, and the oldest version that works. conda-forge has those that Debian lacks.
+/// A program, the flag that prints its version, and the oldest version that works. `.ci/toolchains` installs those that Debian lacks.
 pub const MINIMUM_VERSIONS: &[(&str, &str, &str)] = &[
     ("cmake", "--version", "4.4"),
     ("g++", "-dumpversion", "16"),
-    ("go", "version", "1.27"),
+    // It downloads the version that a module requires.
+    ("go", "version", "1.21"),
     ("javac", "--version", "25"),
     ("mvn", "--version", "3.10"),
     ("nasm", "-v", "2.14"),

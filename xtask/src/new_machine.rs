@@ -101,6 +101,7 @@ fn from_source(report: &mut Report, root: &Path, args: &Args) -> Result<()> {
     }
     // This comes last, because it installs more packages than the README requires.
     if is_selected("rest") {
+        report.command("install the other toolchains", &mut install_toolchains(root));
         let script = format!("chown --recursive root: .; CARGO_HOME=~{USER}/.cargo {REST_COMMAND}");
         report.command(REST_COMMAND, &mut shell("root", Network::Host, &script));
     }
@@ -113,6 +114,13 @@ pub fn bootstrap(root: &Path, packages: &str, release: &str) -> Result<()> {
     let mut debootstrap = Command::new("debootstrap");
     debootstrap.args(["--variant=minbase", &format!("--include={packages}"), release]);
     stage::output(debootstrap.arg(root)).map(drop)
+}
+
+/// Returns the command that adds the toolchains which are newer than Debian's. Its further arguments select some of them.
+fn install_toolchains(root: &Path) -> Command {
+    let mut command = Command::new(workspace::root().join(".ci/toolchains"));
+    command.arg(root);
+    command
 }
 
 fn create(root: &Path, release: &str) -> Result<()> {
@@ -140,7 +148,9 @@ fn enter(root: &Path, toolchain: Option<&Path>, user: &str, network: Network, sc
     command.arg(workspace::root().join("xtask/src/new_machine.sh"));
     command.arg(root).arg(toolchain.unwrap_or(Path::new(""))).args([user, script]);
     command.stdin(Stdio::null());
-    command.env_clear().env("PATH", "/usr/sbin:/usr/bin:/sbin:/bin");
+    command
+        .env_clear()
+        .env("PATH", "/usr/local/toolchains/bin:/usr/sbin:/usr/bin:/sbin:/bin");
     command.envs(std::env::vars().filter(|(name, _)| NETWORK_VARIABLES.contains(&name.to_lowercase().as_str())));
     command
 }

@@ -30,7 +30,8 @@ fn create(root: &Path, release: &str) -> Result<Outcome> {
     let mut wheels = Vec::from_iter(fs::read_dir(&dist).into_iter().flatten().flatten().map(|file| file.path()));
     wheels.retain(|path| path.extension().is_some_and(|extension| extension == "whl"));
     ensure!(!wheels.is_empty(), "{} has no wheels; run `cargo xtask dist`", dist.display());
-    bootstrap(root, "python3-venv", release)?;
+    bootstrap(root, "ca-certificates", release)?;
+    stage::must(super::install_toolchains(root).arg("python=3.15"))?;
 
     let home = root.join("ferrite");
     let to = workspace::empty_dir(home.join("target/dist"))?;
