@@ -114,42 +114,19 @@ mod tests {
             }),
             ..watermark
         };
+        let covered = |marked: &Picture| marked.pixels().iter().step_by(3).filter(|red| **red < 255).count();
         let marked = draw(white.clone(), &mark, &outwards, 1.0);
-        let count = marked
-            .pixels()
-            .as_chunks::<3>()
-            .0
-            .iter()
-            .filter(|pixel| pixel[0] < 255)
-            .count();
+        let count = covered(&marked);
         assert_eq!((marked.pixel(39, 18)[0] < 255, count), (true, 2), "the watermark is clipped");
         let half = Watermark { scale: 0.5, ..watermark };
         let marked = draw(white.clone(), &mark, &half, 1.0);
-        assert_eq!(
-            marked
-                .pixels()
-                .as_chunks::<3>()
-                .0
-                .iter()
-                .filter(|pixel| pixel[0] < 255)
-                .count(),
-            100
-        );
+        assert_eq!(covered(&marked), 100);
         let tiles = Watermark {
             place: Place::Replicate { x: 4.0, y: 0.0 },
             ..watermark
         };
         let marked = draw(white, &mark, &tiles, 1.0);
-        assert_eq!(
-            marked
-                .pixels()
-                .as_chunks::<3>()
-                .0
-                .iter()
-                .filter(|pixel| pixel[0] < 255)
-                .count(),
-            400
-        );
+        assert_eq!(covered(&marked), 400);
     }
 
     #[test]
