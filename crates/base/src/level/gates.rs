@@ -16,3 +16,33 @@ pub const SUSPEND_BACKUPS: Gate = Gate {
     level: ClusterLevel(7),
     feature: "suspending the backups of a copy",
 };
+
+/// A job closes its keys to reads and writes with one claim in the regions' state.
+pub const CLOSED_RANGES: Gate = Gate {
+    level: ClusterLevel(7),
+    feature: "closing keys to reads",
+};
+
+/// Changes of keyspaces, grants and quotas have timestamps, and logs and standbys apply them in the order of the commits.
+pub const TIMELINE: Gate = Gate {
+    level: ClusterLevel(7),
+    feature: "a timeline of keyspaces and grants",
+};
+
+/// A lock's record is marked as a lease, which flashbacks and restores do not bring back.
+pub const LEASE_MARKS: Gate = Gate {
+    level: ClusterLevel(7),
+    feature: "marking a lease",
+};
+
+/// A backup reads raw keys at its snapshot, and has the keys of etcd's API.
+pub const WHOLE_BACKUPS: Gate = Gate {
+    level: ClusterLevel(7),
+    feature: "a backup of raw keys at one snapshot",
+};
+
+/// A change log records how far it reaches.
+pub const LOG_REACH: Gate = Gate {
+    level: ClusterLevel(7),
+    feature: "a log that states its reach",
+};
