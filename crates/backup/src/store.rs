@@ -152,6 +152,8 @@ impl BackupService {
             ctx: kv::Context {
                 region: RegionId(target.region_id),
                 epoch: target.epoch.unwrap_or_default(),
+                fence_token: target.fence_token,
+                reads_recovery_point: target.reads_recovery_point,
                 ..kv::Context::default()
             },
             version: storage::raw::api::wire_version(self.parts.api).into(),
@@ -217,6 +219,13 @@ fn region_error(error: kv::Error) -> WireError {
 
 fn read_error(error: impl Into<txn::Error>) -> WireError {
     storage::txn::Error::Txn(error.into()).into()
+}
+
+fn raw_error(error: storage::raw::Error) -> WireError {
+    match error {
+        storage::raw::Error::Region { source, .. } => region_error(source),
+        other => import_error(other.into()),
+    }
 }
 
 fn import_error(error: import::Error) -> WireError {

@@ -193,6 +193,11 @@ impl Database {
         Ok(self.snapshot_at(self.timestamp().await?))
     }
 
+    /// Returns the latest view of `keys` that a standby or a fenced cluster serves; see [`TxnClient::recovery_point`].
+    pub async fn stale_snapshot(&self, keys: impl Keys) -> Result<Snapshot, Error> {
+        self.client.recovery_point(keys.into_range()).await.map(Snapshot)
+    }
+
     /// Returns a view of the data at an earlier [`Database::timestamp`] or commit.
     pub fn snapshot_at(&self, ts: Ts) -> Snapshot {
         Snapshot(self.client.snapshot(ts))

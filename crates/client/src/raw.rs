@@ -416,8 +416,25 @@ impl RawClient {
         self.router.is_background.store(true, std::sync::atomic::Ordering::Relaxed);
     }
 
-    /// For Ferrite's own tools: the writes of this client and its clones succeed only while `owner` has fenced their keys. Zero
-    /// makes them ordinary writes again.
+    /// For Ferrite's own tools: lets this client and its clones read `range` although a switchover has fenced it. Returns the time
+    /// of its last state, or `None` if the keys are a primary. Fails for a standby, whose raw keys have no snapshot.
+    #[doc(hidden)]
+    pub async fn accept_stale(&self, range: KeyRange) -> Result<Option<base::WallTime>, Error> {
+        let (_, time) = self.router.recovery_point(&mut self.router.begin(), true, range).await?;
+        if time.is_some() {
+            self.read_recovery_points();
+        }
+        Ok(time)
+    }
+
+    /// For Ferrite's own tools: standbys and fenced clusters serve all reads of this client and its clones.
+    #[doc(hidden)]
+    pub fn read_recovery_points(&self) {
+        (self.router.reads_recovery_points).store(true, std::sync::atomic::Ordering::Relaxed);
+    }
+
+    /// For Ferrite's own tools: this client and its clones use the keys that `owner` has closed, and write no others. Zero makes
+    /// them ordinary clients again.
     #[doc(hidden)]
     pub fn set_fence_token(&self, owner: Ts) {
         self.router.fence_token.store(owner.0, std::sync::atomic::Ordering::Relaxed);

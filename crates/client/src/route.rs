@@ -3,13 +3,12 @@
 mod attempt;
 mod feed;
 mod lookup;
-mod restore;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 
-use base::{RegionId, runtime};
+use base::{RegionId, Ts, WallTime, runtime};
 use bytes::Bytes;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
@@ -38,6 +37,8 @@ pub(crate) struct Router {
     pub jitter: Seeds,
     /// Sent with every request. Zero is none.
     pub fence_token: AtomicU64,
+    /// Marks every request as a read of a recovery point.
+    pub reads_recovery_points: AtomicBool,
     pub is_background: AtomicBool,
     stores: Stores,
     cache: Mutex<RegionCache>,
@@ -73,12 +74,19 @@ impl Router {
             form,
             options,
             fence_token: AtomicU64::new(0),
+            reads_recovery_points: AtomicBool::new(false),
             is_background: AtomicBool::new(false),
             stores,
             cache: Mutex::default(),
             looking: Default::default(),
             overdue: Mutex::default(),
         })
+    }
+
+    /// Returns the recovery point of a range of user keys, and its time unless the keys are a primary.
+    pub async fn recovery_point(&self, call: &mut Call, raw: bool, range: KeyRange) -> Result<(Ts, Option<WallTime>), Error> {
+        let boundaries = self.form.boundaries(&self.form.wire_range(range));
+        self.pd.recovery_point(call, raw, boundaries).await
     }
 
     /// Starts a call with the default deadline.

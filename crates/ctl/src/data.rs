@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{bail, ensure};
-use base::{ByteSize, TimeSpan};
+use base::{ByteSize, TimeSpan, WallTime};
 use bytes::Bytes;
 use client::{KeyRange, RawClient, ScanOptions};
 use futures::{Stream, TryStreamExt};
@@ -29,6 +29,9 @@ pub struct GetArgs {
     /// Also print the commit timestamp, and the expiry in Unix seconds. JSON always has them with --txn.
     #[arg(long, requires = "txn")]
     pub meta: bool,
+    /// On a standby or a fenced cluster, read its recovery point. Other reads fail there.
+    #[arg(long)]
+    pub stale: bool,
 }
 
 /// Write a key.
@@ -133,6 +136,9 @@ pub struct ScanArgs {
     /// Also print the commit timestamps, and the expiries in Unix seconds. JSON always has them with --txn.
     #[arg(long, requires = "txn")]
     pub meta: bool,
+    /// On a standby or a fenced cluster, read its recovery point. Other reads fail there.
+    #[arg(long)]
+    pub stale: bool,
 }
 
 impl PutArgs {
@@ -217,6 +223,9 @@ impl ScanArgs {
 
 pub async fn get(ctl: &Args, client: &RawClient, out: &mut Output<impl Write>, args: &GetArgs) -> anyhow::Result<bool> {
     let key = out.form.parse_key(&args.key)?;
+    if args.stale {
+        note_stale(client.accept_stale(KeyRange::key(key.clone())).await?);
+    }
     let Some(value) = client.get(key.clone()).await? else {
         eprintln!("not found");
         other_kind::suggest_txn(ctl, KeyRange::key(key)).await;
@@ -247,6 +256,13 @@ pub async fn del(ctl: &Args, client: &RawClient, out: &mut Output<impl Write>, a
     }
     client.delete(key).await?;
     Ok(true)
+}
+
+/// Says how old a recovery point is.
+pub fn note_stale(time: Option<WallTime>) {
+    if let Some(time) = time {
+        eprintln!("this is the data of {}", backup::log::clock::format(time));
+    }
 }
 
 /// Reads a whole file, or standard input for `-`.
@@ -312,6 +328,9 @@ fn optional(form: Form, text: &Option<String>) -> anyhow::Result<Option<Bytes>> 
 pub async fn scan(ctl: &Args, client: &RawClient, out: &mut Output<impl Write>, args: &ScanArgs) -> anyhow::Result<bool> {
     let form = out.form;
     let range = args.range(form)?;
+    if args.stale {
+        note_stale(client.accept_stale(range.clone()).await?);
+    }
     let pairs = client.scan(range.clone(), args.options());
     let rows = pairs.map_ok(|(key, value)| args.row(form, &key, &value));
     if args.print(out, rows).await? == 0 {

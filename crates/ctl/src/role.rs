@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use anyhow::anyhow;
 use client::{AbortKind, Api, Keyspace};
 use pd::role::Entry;
 use recovery::{Site, lease};
@@ -10,21 +9,15 @@ use recovery::{Site, lease};
 /// The lookup only improves a message.
 const TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Replaces a store's rejection of a fenced write, because only PD knows the role and the primary.
+/// Adds to a store's rejection of fenced keys, because only PD knows the primary.
 pub async fn explain(site: &Site, error: anyhow::Error) -> anyhow::Error {
-    let fenced = crate::client_error(&error).filter(|cause| cause.abort_kind() == Some(AbortKind::Fenced));
-    let Some(rejection) = fenced.map(ToString::to_string) else {
+    if crate::client_error(&error).is_none_or(|cause| cause.abort_kind() != Some(AbortKind::Fenced)) {
         return error;
-    };
-    let Some(entry) = find(site).await else { return error };
-    let advice = if entry.is_switching {
-        "see `ferrite ctl status`"
-    } else {
-        "write there"
-    };
-    let contexts = error.chain().take_while(|cause| cause.to_string() != rejection);
-    let contexts = String::from_iter(contexts.map(|context| format!("{context}: ")));
-    anyhow!("{contexts}a standby or a fenced cluster rejects writes: {entry}; {advice}")
+    }
+    match find(site).await {
+        Some(entry) => error.context(entry.to_string()),
+        None => error,
+    }
 }
 
 /// Follows a change that every role accepts, but that does not reach the primary.

@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use base::Ts;
-use client::{CommitToken, Entry, ExactEntry, KeyRange, Mutation, Outcome, RunOptions, TxnClient};
+use client::{CommitToken, Entry, ExactEntry, KeyRange, Mutation, Outcome, RunOptions, Snapshot, TxnClient};
 use futures::TryStreamExt;
 use serde_json::Value;
 
-use super::data::{DelArgs, DelRangeArgs, GetArgs, PutArgs, ScanArgs};
+use super::data::{DelArgs, DelRangeArgs, GetArgs, PutArgs, ScanArgs, note_stale};
 use super::output::{Field, Output};
 use super::text::excerpt;
 use super::{Args, other_kind};
@@ -27,9 +27,10 @@ pub struct OutcomeArgs {
 
 pub async fn get(ctl: &Args, client: &TxnClient, out: &mut Output<impl Write>, args: &GetArgs) -> anyhow::Result<bool> {
     let key = out.form.parse_key(&args.key)?;
+    let snapshot = snapshot(client, KeyRange::key(key.clone()), args.stale).await?;
     let Some(ExactEntry {
         entry, expires_at_ms, ..
-    }) = client.get_exact_entry(key.clone()).await?
+    }) = snapshot.get_exact_entry(key.clone()).await?
     else {
         eprintln!("not found");
         other_kind::suggest_raw(ctl, KeyRange::key(key)).await;
@@ -84,9 +85,8 @@ pub async fn del_range(
 pub async fn scan(ctl: &Args, client: &TxnClient, out: &mut Output<impl Write>, args: &ScanArgs) -> anyhow::Result<bool> {
     let (form, is_json) = (out.form, out.is_json());
     let range = args.range(form)?;
-    let entries = client
-        .snapshot(client.timestamp().await?)
-        .scan_exact_entries(range.clone(), args.options());
+    let snapshot = snapshot(client, range.clone(), args.stale).await?;
+    let entries = snapshot.scan_exact_entries(range.clone(), args.options());
     let rows = entries.map_ok(
         |ExactEntry {
              entry, expires_at_ms, ..
@@ -151,6 +151,15 @@ pub fn exact_expiry_field(expires_at_ms: Option<u64>) -> Option<Field> {
 pub fn integer<T: FromStr>(verb: &str, text: &str) -> anyhow::Result<T> {
     let number = text.parse::<T>().ok();
     number.with_context(|| format!("`{verb}` expects a 64-bit integer in decimal digits, not {}", excerpt(text)))
+}
+
+async fn snapshot(client: &TxnClient, range: KeyRange, accepts_stale: bool) -> anyhow::Result<Snapshot> {
+    if !accepts_stale {
+        return Ok(client.snapshot(client.timestamp().await?));
+    }
+    let snapshot = client.recovery_point(range).await?;
+    note_stale(snapshot.stale_time_ms().map(base::WallTime));
+    Ok(snapshot)
 }
 
 /// Uses a batch, which does not conflict with other writers of the key.

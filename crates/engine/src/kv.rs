@@ -23,7 +23,7 @@ use proto::metapb::{Peer, Region, RegionEpoch};
 
 pub use feed_state::FeedState;
 pub use memory::MemKv;
-pub use tap::{AppliedBatch, Observer, Tap};
+pub use tap::{AppliedBatch, Observer, ReadMark, Tap};
 pub use times::{WriteStages, WriteTimes};
 pub use view::RegionView;
 
@@ -58,11 +58,13 @@ pub struct Context {
     pub stamp: Ts,
     /// Whether a read leaves an awake region's idle time running.
     pub allows_hibernation: bool,
-    /// The owner of the [fence](claims) that must cover a write, or zero if none may.
+    /// The owner of the [claim](claims) that must cover a write, or zero if none may. It also lets a read pass that claim.
     pub fence_token: u64,
-    /// Whether a write ignores fences, because it only ends a transaction or removes garbage.
+    /// Whether a read is at the recovery point of a standby or a fenced cluster.
+    pub reads_recovery_point: bool,
+    /// Whether a write ignores claims, because it only ends a transaction or removes garbage.
     pub passes_fences: bool,
-    /// The result of [`Tap::check_fences`] for a write. Its entry applies only while the region has these fences.
+    /// The result of [`Tap::check_fences`] for a write. Its entry applies only while the region has these claims.
     pub checked_fences: u32,
 }
 
@@ -90,7 +92,7 @@ impl Modify {
     }
 }
 
-/// The reason that a region did not serve a request. The server converts each variant to a region error, except those of fences.
+/// The reason that a region did not serve a request. The server converts each variant to a region error, except those of claims.
 #[derive(Clone, Debug, PartialEq, thiserror::Error)]
 pub enum Error {
     /// This peer is not the leader. Retry on `leader`, if it is known.
@@ -134,14 +136,11 @@ pub enum Error {
     /// The second phase of a flashback found the region open.
     #[error("region {region} is not prepared for the flashback")]
     FlashbackNotPrepared { region: RegionId },
-    /// The keys are fenced, and the write has no token. Clients match the command's name in this text and the next.
-    #[error(
-        "the keys belong to a standby or to a fenced cluster: write to the primary, which `ferrite ctl status` names (`ferrite ctl \
-         promote` is only for a standby whose primary is lost)"
-    )]
-    Fenced,
-    /// The write has a token, but no fence with that owner covers its keys.
-    #[error("this job may no longer write the keys: `ferrite ctl promote` or another job has taken them over")]
+    /// A job has closed the keys, and the request has no token.
+    #[error("{0}")]
+    Closed(Box<claims::Closure>),
+    /// The request has a token, but its owner no longer has the claim on the keys.
+    #[error("this job may no longer use the keys, because a promotion or another job has taken them over")]
     FenceLost,
     #[error("disk of store {store} is full")]
     DiskFull { store: u64 },

@@ -2,6 +2,7 @@
 
 use base::{ClusterId, RegionId, Ts};
 use engine::kv;
+use engine::kv::claims::Closure;
 use proto::ferrite_raft::Cause;
 use proto::{cdcpb, errorpb};
 
@@ -35,6 +36,8 @@ pub enum Error {
     /// The consumer has no grant for the range, or its keyspace is not enabled.
     #[error("{0}")]
     Denied(String),
+    #[error("{}", .0.code().attach(.0))]
+    Closed(Closure),
 }
 
 impl From<engine::Error> for Error {
@@ -125,6 +128,10 @@ impl Error {
             Error::Denied(_) => {
                 wire.compatibility = Some(incompatible());
                 "denied"
+            }
+            Error::Closed(_) => {
+                wire.compatibility = Some(incompatible());
+                "closed"
             }
         };
         // TiCDC would retry an error that it does not know forever. It stops at this one, and logs its text.

@@ -15,17 +15,19 @@
 
 mod admin;
 pub mod injected_bugs;
+mod point;
 mod reasons;
 #[cfg(test)]
 mod tests;
 
 use std::fmt;
 
-use base::codec;
+use base::{Ts, codec};
 use prost::Message;
 use proto::ferrite_backup::{Family, Job, Span, StandbyCheckpoint, SwitchoverCheckpoint};
 use proto::jobs::{Jobs, PROMOTE, STANDBY, SWITCHOVER};
 
+pub use self::point::{NoPoint, Point};
 pub use self::reasons::{Reason, ReasonKind};
 
 /// Of a primary's address in a message.
@@ -66,6 +68,8 @@ pub struct Entry {
     pub primary: Primary,
     /// A switchover of the keys is unfinished, so the other cluster may reject writes too.
     pub is_switching: bool,
+    /// For fenced keys, a timestamp after their last write, once the switchover has found one.
+    pub final_ts: Option<Ts>,
     pub state: StandbyCheckpoint,
 }
 
@@ -170,6 +174,7 @@ impl Entry {
                 endpoints: state.link.clone().unwrap_or_default().endpoints,
             },
             is_switching: role == Role::Fenced && (state.is_switching || Entry::is_incomplete_old_fence(job)),
+            final_ts: Some(Ts(job.snapshot_ts)).filter(|ts| role == Role::Fenced && ts.is_some()),
             state,
         })
     }

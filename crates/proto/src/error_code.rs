@@ -42,8 +42,10 @@ error_codes! {
     NoTransactions = "no_transactions",
     /// A range deletion, a restore or another break in history has made the timestamp unreadable. A new transaction may succeed.
     BrokenHistory = "broken_history",
-    /// The keys belong to a standby, or a switchover has fenced them, or the writer is a follower that has been replaced.
+    /// The keys belong to a standby, or a switchover has fenced them, or the caller is a job that has been replaced.
     Fenced = "fenced",
+    /// A restore of the keys is running or unfinished.
+    Closed = "closed",
     /// A batch's add, min or max met a value that is not a counter.
     NotNumeric = "not_numeric",
     /// A batch's add would overflow its counter.

@@ -661,6 +661,7 @@ impl Registry {
     pub fn on_peer_updated(&self, region: &Region) {
         self.on_region_changed(region);
         let version = region::epoch(region).version;
+        self.tap().on_version_known(RegionId(region.id), version);
         let is_still_read = |old: &Region| old.id != region.id || region::epoch(old).version >= version;
         self.change().still_read.retain(is_still_read);
     }

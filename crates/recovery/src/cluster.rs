@@ -7,7 +7,7 @@ use std::time::Duration;
 use backup::remote::{Connections, Route, retry};
 use backup::{Error, Location, Result};
 use base::{MonoTime, Timings, Ts, runtime};
-use client::{Api, ClientOptions, Keyspace, TxnClient};
+use client::{Api, ClientOptions, GcPolicy, Keyspace, TxnClient};
 use futures::future::join_all;
 use parking_lot::Mutex;
 use proto::ferrite_backup::backup_store_client::BackupStoreClient;
@@ -155,6 +155,17 @@ impl Cluster {
     /// Runs `visit` for each region's part of `spans`, in parallel and with retries.
     pub(crate) async fn for_each_region(&self, spans: &[Span], visit: impl AsyncFn(&Route) -> Result<()>) -> Result<()> {
         self.visit_regions(spans, self.concurrency(), visit).await
+    }
+
+    /// Commits or rolls back the transactions whose locks `policy` selects, also those that are still running.
+    pub(crate) async fn resolve_selected_locks(&self, policy: &impl GcPolicy) -> Result<()> {
+        let now = self.timestamp().await?;
+        // Each client sees only the locks of its API version.
+        self.client.resolve_locks_for_gc(now, policy).await?;
+        if self.api == ApiVersion::V2 {
+            self.keyspace_client.resolve_locks_for_gc(now, policy).await?;
+        }
+        Ok(())
     }
 
     /// Returns the transactions whose locks a read at `ts` may bypass.

@@ -77,6 +77,8 @@ struct Job<'a> {
     isolates_keyspaces: bool,
     /// The stores read only the keys that have changed since the base. See [`digests`].
     skips_unchanged: bool,
+    /// Some keys are a standby or fenced, and the backup has their recovery point.
+    has_fenced_keys: bool,
 }
 
 /// Takes a backup, or finishes the one that was interrupted at the same location.
@@ -118,8 +120,11 @@ async fn run_until_readable(job: &mut Job<'_>, lease: &Lease<'_>, mut is_resumed
             job.header.sections = exporter::plan(job.cluster, &job.header.spans).await?;
         }
         let mut survey = Survey::take(job.cluster, &job.header.spans).await?;
+        job.has_fenced_keys = survey.has_fenced_keys;
         if job.isolates_keyspaces {
             survey.isolate_keyspaces(&mut job.header.incomplete_keyspaces, !job.options.is_log_base);
+        } else {
+            survey.check_keyspaces_are_whole(&job.header.spans)?;
         }
         survey.check_restores()?;
         survey.check_flashbacks()?;
@@ -283,6 +288,7 @@ impl<'a> Job<'a> {
             abandoned: Vec::new(),
             isolates_keyspaces,
             skips_unchanged: false,
+            has_fenced_keys: false,
         })
     }
 

@@ -4,13 +4,22 @@ use backup::remote::Route;
 use backup::{Error, Result};
 use base::Ts;
 use proto::ferrite_backup::backup_store_client::BackupStoreClient;
-use proto::ferrite_backup::{ExportRequest, Piece};
+use proto::ferrite_backup::{ExportRequest, Piece, RegionSpan};
 
 use crate::Cluster;
 
-/// Exports the beginning of the route's span. Sets the `source` of `request`, and extends its `bypass_locks`.
+/// Exports the beginning of the route's span. Sets the region and the span of `request`, and extends its `bypass_locks`.
 pub(crate) async fn piece(cluster: &Cluster, route: &Route, request: &mut ExportRequest) -> Result<Piece> {
-    request.source = Some(cluster.region_span(route));
+    let RegionSpan {
+        reads_recovery_point,
+        skips_restores,
+        ..
+    } = request.source.take().unwrap_or_default();
+    request.source = Some(RegionSpan {
+        reads_recovery_point,
+        skips_restores,
+        ..cluster.region_span(route)
+    });
     let mut previous_locks = Vec::new();
     loop {
         let call = async |channel| BackupStoreClient::new(channel).export(request.clone()).await;

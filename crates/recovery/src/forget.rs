@@ -9,7 +9,7 @@ use pd::role::Role;
 use proto::ferrite_backup::{Family, Job, Span};
 use proto::jobs::{RESTORE, STANDBY};
 
-use crate::breaks::{self, Break, History};
+use crate::breaks::{self, Break, History, Holder};
 use crate::metadata::Metadata;
 use crate::{Cluster, Connections, Selection, lease};
 
@@ -129,10 +129,11 @@ impl Claim {
     }
 
     async fn release(self, cluster: &Connections, spans: &[Span], owner: Ts) -> Result<()> {
-        match self {
-            Claim::OpenRestore => breaks::end(cluster, spans, owner).await.map(drop),
-            Claim::Fence => breaks::unfence(cluster, spans, owner).await.map(drop),
-        }
+        let holder = match self {
+            Claim::OpenRestore => Holder::Restore,
+            Claim::Fence => Holder::Standby,
+        };
+        breaks::reopen(cluster, spans, holder, owner).await
     }
 }
 

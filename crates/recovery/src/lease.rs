@@ -8,7 +8,7 @@
 //! 3. **End.** Success deletes the unfinished record. After a failure or a crash, `ferrite ctl status` reports it. A job
 //!    that follows a feed never finishes, so its record stays.
 //!
-//! The lease does not block clients, and stores do not check it. A job calls [`Lease::check`] before each change, so that it
+//! The lease does not block clients; a job [closes](crate::breaks::close) its keys for that. A job calls [`Lease::check`] before each change, so that it
 //! stops after a long pause, and it ends by verifying its result.
 //!
 //! An expired lease is taken again only if no other job can have changed the keys meanwhile. A job that has begun knows that
@@ -207,6 +207,11 @@ impl<'a> Lease<'a> {
             }
         }
         Ok(())
+    }
+
+    /// Returns the ID of the job's record.
+    pub(crate) fn id(&self) -> String {
+        self.state.lock().job.id.clone()
     }
 
     pub(crate) fn has_begun(&self) -> bool {

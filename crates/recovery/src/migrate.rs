@@ -23,11 +23,7 @@ pub(crate) fn checked_ts(state: &StandbyCheckpoint) -> Ts {
 
 /// Returns the time of a standby's recovery point on the source's clock. Release 0.3.0 records only its timestamp.
 pub fn source_time(state: &StandbyCheckpoint) -> Option<WallTime> {
-    match (state.source_time_ms, state.source_ts) {
-        (0, 0) => None,
-        (0, ts) => Some(WallTime(Ts(ts).physical_ms())),
-        (time_ms, _) => Some(WallTime(time_ms)),
-    }
+    pd::role::Entry::source_time(state)
 }
 
 /// Returns the link of a standby of these `keys` of its source. Releases before 0.6.0 record none.

@@ -2,11 +2,12 @@
 //!
 //! 1. **Plan** (`plan`) checks the stores, the disk space, the keyspaces, the placement rules and the fences. It reads every
 //!    file, and counts the pairs that the restore will leave. It changes nothing, and gives all warnings.
-//! 2. **Act** installs the keyspaces and their grants (`access`), clears the target range, and ingests the files (`ingest`).
+//! 2. **Act** installs the keyspaces and their grants (`access`), closes the target range, ends the transactions that
+//!    depend on it (`settle`), clears it, and ingests the files (`ingest`).
 //! 3. **Verify** (`verify`) compares the range with the backup, by checksums that the stores compute.
 //!
-//! A [break in history](super::breaks) is open from before the second step until the third has succeeded. The job is recorded as
-//! unfinished for longer than that, so `job remove` finds every open break. Each attempt takes the break over.
+//! The range stays [closed](super::breaks) until the third step has succeeded. The job is recorded as unfinished for longer than
+//! that, so `job remove` finds every closed range. Each attempt takes the range over.
 //!
 //! The job holds a [`Lease`] on the range throughout, and a `Hold` on the backup. No step depends on the backup's
 //! format: they all work on a `source::Source`. For a restore to a time, `replay` adds the log of a continuous backup to it.
@@ -17,6 +18,7 @@ mod ingest;
 mod placement;
 mod plan;
 mod replay;
+mod settle;
 mod sort;
 mod source;
 #[cfg(test)]
@@ -24,10 +26,12 @@ mod tests;
 mod verify;
 mod work;
 
+use std::cell::Cell;
+
 use backup::log::Target;
 use backup::summary::Summary;
 use backup::{Error, Location, ReadOptions, Report, Result};
-use base::runtime;
+use base::{Ts, runtime};
 use bytes::Bytes;
 use client::Keyspace;
 use prost::Message;
@@ -37,6 +41,7 @@ use self::access::Access;
 pub use self::plan::Plan;
 use self::verify::Expected;
 use self::work::Work;
+use crate::breaks::Holder;
 use crate::lease::{self, Lease};
 use crate::metadata::{Metadata, raise_tso};
 use crate::{Cluster, Outcome, Selection, breaks};
@@ -107,6 +112,7 @@ pub async fn restore(
             options,
             work: &work,
             lease,
+            token: Cell::default(),
             report: &|progress| {
                 lease.set_progress(progress);
                 report(progress);
@@ -140,6 +146,8 @@ struct Run<'a> {
     options: &'a RestoreOptions,
     work: &'a Work,
     lease: &'a Lease<'a>,
+    /// Lets the current attempt write the closed range.
+    token: Cell<Ts>,
     report: Report<'a>,
 }
 
@@ -201,19 +209,21 @@ impl Run<'_> {
         })
     }
 
-    /// Returns the number of compared pairs. After a failure, the break stays open.
+    /// Returns the number of compared pairs. After a failure, the range stays closed.
     async fn act_and_verify(&self, resumed_files: Option<usize>, expected: &Expected) -> Result<u64> {
         let (cluster, work) = (self.cluster, self.work);
         let owner = cluster.timestamp().await?;
         self.lease.check().await?;
-        breaks::open(cluster, &work.spans, owner).await?;
+        let token = breaks::close(cluster, &work.spans, Holder::Restore, &self.lease.id(), owner).await?;
+        self.token.set(token);
         if resumed_files.is_none() {
+            Box::pin(settle::run(cluster, &work.spans)).await?;
             self.prepare().await?;
         }
         self.ingest_all(resumed_files.unwrap_or(0)).await?;
         let pairs = expected.compare(cluster, work, self.report).await?;
         self.lease.check().await?;
-        breaks::end(cluster, &work.spans, owner).await?;
+        breaks::reopen(cluster, &work.spans, Holder::Restore, owner).await?;
         Ok(pairs)
     }
 

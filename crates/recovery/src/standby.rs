@@ -14,7 +14,8 @@
 //! The job's record in the target's PD has the latest point, and a GC barrier keeps its snapshot. The follower deletes ranges key
 //! by key, so that everything it does can be undone. Raw data has no snapshots and no transactions, and nothing is undone.
 //!
-//! A write `fence` rejects all other clients, and also a follower that was paused or cut off and has outlived its lease.
+//! The follower closes its keys (`fence`). That rejects all other clients, and also a follower that was paused or cut off and has
+//! outlived its lease.
 //!
 //! Without a fence, the lease protects transactional data. A follower's transactions commit at timestamps within the lease or not
 //! at all. The promotion starts after the lease, and its feed raises `max_ts` and resolves the locks in the range. So each such
@@ -115,6 +116,9 @@ impl Scope {
 
 impl Route {
     fn new(from: Dataset, to: Dataset, range: KeyRange) -> Route {
+        // The source may be a standby, and the target may be fenced before its follower has taken it over.
+        from.read_recovery_points();
+        to.read_recovery_points();
         let span = Selection::client_span(to.keyspace_id, &range, to.is_txn());
         Route { from, to, range, span }
     }

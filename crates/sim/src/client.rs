@@ -274,7 +274,7 @@ fn is_outcome_unknown(error: &Error) -> bool {
         | Error::Merging { .. }
         | Error::FlashbackInProgress { .. }
         | Error::FlashbackNotPrepared { .. }
-        | Error::Fenced
+        | Error::Closed(_)
         | Error::FenceLost
         | Error::DiskFull { .. } => false,
     }

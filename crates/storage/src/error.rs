@@ -262,7 +262,8 @@ pub fn of_region(error: kv::Error, kind: OpKind) -> WireError {
             wire.flashback_not_prepared = Some(errorpb::FlashbackNotPrepared { region_id: region.0 });
         }
         // Every client would retry a region error.
-        E::Fenced | E::FenceLost => return WireError::text(ErrorCode::Fenced, wire.message),
+        E::Closed(closure) => return WireError::text(closure.code(), wire.message),
+        E::FenceLost => return WireError::text(ErrorCode::Fenced, wire.message),
         E::DiskFull { store } => {
             wire.disk_full = Some(errorpb::DiskFull {
                 store_id: vec![store],
@@ -299,7 +300,8 @@ fn busy(reason: &str) -> errorpb::ServerIsBusy {
 #[cfg(test)]
 mod tests {
     use base::Ts;
-    use proto::ferrite_raft::Cause;
+    use engine::kv::claims::Closure;
+    use proto::ferrite_raft::{Cause, Holder};
 
     use super::*;
 
@@ -325,7 +327,13 @@ mod tests {
         assert_code(E::BrokenIncrement { base_ts: ts, cause, at }, ErrorCode::BrokenHistory);
         assert_code(raw::Error::ApiVersion { store, request }, ErrorCode::ApiVersionMismatch);
         assert_code(raw::Error::Engine(disk_full()), ErrorCode::StoreFailure);
-        assert_code(of_region(kv::Error::Fenced, OpKind::Write), ErrorCode::Fenced);
+        for (holder, code) in [(Holder::Standby, ErrorCode::Fenced), (Holder::Restore, ErrorCode::Closed)] {
+            let job = "7".to_owned();
+            assert_code(
+                of_region(kv::Error::Closed(Box::new(Closure { holder, job })), OpKind::Read),
+                code,
+            );
+        }
         assert_code(of_region(kv::Error::FenceLost, OpKind::Write), ErrorCode::Fenced);
         assert_code(of_region(kv::Error::Deadline, OpKind::Swap), ErrorCode::Undetermined);
         let (start_ts, key) = (ts, || txn::Key::from_user(b"k"));

@@ -140,8 +140,13 @@ impl Command {
         )
     }
 
-    /// Whether the command starts new work. The others only end transactions or remove garbage, which a flashback or a write
-    /// fence must allow.
+    /// Returns the encoded keys that the command writes, locks or checks.
+    pub fn ranges(&self) -> impl Iterator<Item = engine::kv::Range> {
+        let keys = self.keys().map(|key| engine::kv::Range::key(key.encoded().clone()));
+        keys.chain(self.reads().into_iter().flat_map(ReadSet::read_ranges))
+    }
+
+    /// Whether the command starts new work. The others only end transactions or remove garbage, which a closed range must allow.
     pub fn starts_work(&self) -> bool {
         matches!(
             self,

@@ -337,7 +337,7 @@ fn is_retryable(error: &Error) -> bool {
         | kv::Error::EntryTooLarge { .. }
         | kv::Error::FlashbackInProgress { .. }
         | kv::Error::FlashbackNotPrepared { .. }
-        | kv::Error::Fenced
+        | kv::Error::Closed(_)
         | kv::Error::FenceLost
         | kv::Error::Shutdown => false,
         kv::Error::StaleCommand

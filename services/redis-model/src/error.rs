@@ -15,6 +15,9 @@ pub enum Error {
     NoTransactions,
     #[error("ERR the Ferrite cluster is unavailable: {0}")]
     Unavailable(String),
+    /// A restore is replacing the pool's keys.
+    #[error("ERR the Ferrite cluster is unavailable: {0}")]
+    Closed(String),
     #[error("ERR it is unknown whether the write was applied: read the key before writing it again")]
     Undetermined,
     #[error("TRYAGAIN timed out behind other writes to the key: the command was not applied")]
@@ -28,7 +31,7 @@ impl Error {
     pub fn is_transient(&self) -> bool {
         match self {
             Error::ReplyTooLarge(_) | Error::Rejected(_) | Error::NoTransactions | Error::SubscriptionsLost => false,
-            Error::Unavailable(_) | Error::Undetermined | Error::Contended => true,
+            Error::Unavailable(_) | Error::Closed(_) | Error::Undetermined | Error::Contended => true,
         }
     }
 }

@@ -34,9 +34,6 @@ pub(crate) trait Storage: Send + Sync {
     /// Reads the latest version of each record that exists. The records need not be consistent with each other.
     fn latest(&self, keys: Vec<Bytes>) -> Result<Vec<Pair>, Abort>;
 
-    /// Returns true if a restore is known to be replacing this record. Any write would then fail its verification.
-    fn is_restoring(&self, key: Bytes) -> Result<bool, Abort>;
-
     /// Returns the first raw records of `range`, like [`Transaction::scan`].
     fn raw_scan(&self, range: KeyRange, limit: usize) -> Result<(Vec<Pair>, bool), Abort>;
 

@@ -1,14 +1,15 @@
-//! How jobs open, end, record and find the [breaks in history](engine::kv::breaks), and set the write fences of a standby.
+//! How jobs [close](engine::kv::claims) and open keys, and record and find [breaks in history](engine::kv::breaks).
 //!
 //! Every function visits each region of its spans, and can be repeated after a failure. The `owner` of a change is a timestamp
 //! that the job took *before* it last checked its lease. A job with a later one can take the keys over, and the earlier job's
 //! changes then fail with [`Error::LeaseLost`].
 //!
-//! TiKV has neither breaks nor fences. Its history is empty, and a change records nothing and returns false.
+//! TiKV has neither breaks nor closed ranges. Its history is empty, and a change does nothing.
 
 use std::cell::RefCell;
 use std::fmt;
 
+use base::level::gates;
 use base::{ClockMap, Ts, WallTime};
 use bytes::Bytes;
 use engine::kv::{Range, breaks, claims};
@@ -16,9 +17,9 @@ use proto::ferrite_backup::{Family, Span};
 use proto::ferrite_feed::feeds_client::FeedsClient;
 use proto::ferrite_feed::update_breaks_response::Outcome;
 use proto::ferrite_feed::{ListBreaksRequest, ListBreaksResponse, UpdateBreaksRequest};
-pub use proto::ferrite_raft::Cause;
 use proto::ferrite_raft::break_update::Action;
 use proto::ferrite_raft::{BreakUpdate, RangeEvent};
+pub use proto::ferrite_raft::{Cause, Holder};
 use storage::ApiVersion;
 
 use super::Connections;
@@ -33,7 +34,7 @@ const CONCURRENCY: usize = 16;
 #[derive(Clone, Debug, PartialEq)]
 pub struct Break(RangeEvent, [WallTime; 2]);
 
-/// Keys that only the owner of a fence may write.
+/// Keys that a standby or a switchover has closed.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Fence {
     pub span: Span,
@@ -50,29 +51,45 @@ pub struct History {
     pub closed: Vec<(Span, Ts)>,
 }
 
-/// Begins a restore. Call it before the first change of the keys. It takes over what an earlier restore has left open.
-pub async fn open(cluster: &Connections, spans: &[Span], owner: Ts) -> Result<bool> {
-    update(cluster, spans, Action::OpenRestore, Cause::Restore, owner).await
+/// Closes the keys to everyone but the job with this ID, and takes over what an earlier job has left closed. For a restore, this
+/// also opens its break. Call it before the first change of the keys. Returns the token that the job's requests must carry.
+pub async fn close(cluster: &Connections, spans: &[Span], holder: Holder, job: &str, owner: Ts) -> Result<Ts> {
+    let update = match (has_holders(cluster).await?, holder) {
+        (true, _) => BreakUpdate {
+            holder: holder.into(),
+            job: job.to_owned(),
+            ..update_of(Action::Close, owner)
+        },
+        (false, Holder::Restore) => {
+            return send(cluster, spans, update_of(Action::OpenRestore, owner))
+                .await
+                .map(|()| Ts(0));
+        }
+        (false, _) => update_of(Action::Fence, owner),
+    };
+    send(cluster, spans, update).await.map(|()| owner)
 }
 
-/// Ends the restores that are open in `spans`, at the current time.
-pub async fn end(cluster: &Connections, spans: &[Span], owner: Ts) -> Result<bool> {
-    update(cluster, spans, Action::EndRestore, Cause::Restore, owner).await
+/// Opens the keys that restores have closed, and ends their break. With another `holder`, opens those of standbys and switchovers.
+pub async fn reopen(cluster: &Connections, spans: &[Span], holder: Holder, owner: Ts) -> Result<()> {
+    let update = match (has_holders(cluster).await?, holder) {
+        (true, _) => BreakUpdate {
+            holder: holder.into(),
+            ..update_of(Action::Open, owner)
+        },
+        (false, Holder::Restore) => update_of(Action::EndRestore, owner),
+        (false, _) => update_of(Action::Unfence, owner),
+    };
+    send(cluster, spans, update).await
 }
 
 /// Records a break that spans all times until now. `cause` is a promotion, a restore or a recovery.
-pub async fn record(cluster: &Connections, spans: &[Span], cause: Cause, owner: Ts) -> Result<bool> {
-    update(cluster, spans, Action::Record, cause, owner).await
-}
-
-/// Rejects all writes to the keys, except those of a client whose `set_fence_token` has `owner`.
-pub async fn fence(cluster: &Connections, spans: &[Span], owner: Ts) -> Result<bool> {
-    update(cluster, spans, Action::Fence, Cause::Unknown, owner).await
-}
-
-/// Removes the fences of `owner` and of earlier jobs.
-pub async fn unfence(cluster: &Connections, spans: &[Span], owner: Ts) -> Result<bool> {
-    update(cluster, spans, Action::Unfence, Cause::Unknown, owner).await
+pub async fn record(cluster: &Connections, spans: &[Span], cause: Cause, owner: Ts) -> Result<()> {
+    let update = BreakUpdate {
+        cause: cause.into(),
+        ..update_of(Action::Record, owner)
+    };
+    send(cluster, spans, update).await
 }
 
 /// Asks the leaders, which wakes their regions.
@@ -167,21 +184,32 @@ impl Break {
     }
 }
 
-/// Returns false on TiKV.
-async fn update(cluster: &Connections, spans: &[Span], action: Action, cause: Cause, owner: Ts) -> Result<bool> {
+async fn has_holders(cluster: &Connections) -> Result<bool> {
+    let level = super::retry(async || Ok(cluster.pd().cluster_level().await?)).await?;
+    Ok(level.has(gates::CLOSED_RANGES))
+}
+
+fn update_of(action: Action, owner: Ts) -> BreakUpdate {
+    BreakUpdate {
+        action: action.into(),
+        owner: owner.0,
+        ..BreakUpdate::default()
+    }
+}
+
+/// Applies `update` to each region of `spans`.
+async fn send(cluster: &Connections, spans: &[Span], update: BreakUpdate) -> Result<()> {
     if cluster.pd().is_tikv() {
-        return Ok(false);
+        return Ok(());
     }
     let visit = async |route: &Route| {
         let request = UpdateBreaksRequest {
             context: Some(Box::new(cluster.context(route))),
             update: Some(BreakUpdate {
-                action: action.into(),
                 raw: route.span.family() != Family::Txn,
                 start: route.span.start.clone(),
                 end: route.span.end.clone(),
-                owner: owner.0,
-                cause: cause.into(),
+                ..update.clone()
             }),
         };
         let call = async |channel| FeedsClient::new(channel).update_breaks(request).await;
@@ -190,14 +218,16 @@ async fn update(cluster: &Connections, spans: &[Span], action: Action, cause: Ca
         match Outcome::try_from(response.outcome) {
             Ok(Outcome::Done) => Ok(()),
             Ok(Outcome::Superseded) => Err(Error::LeaseLost),
+            Ok(Outcome::Unsupported) => Err(Error::Unfinished(
+                "the cluster's upgrade has finished while this job was starting; repeat the command".to_owned(),
+            )),
             _ => Err(Error::Region {
                 region: route.region.id,
                 reason: format!("its leader has not recorded the change (outcome {})", response.outcome),
             }),
         }
     };
-    cluster.visit_regions(&distinct(spans), CONCURRENCY, visit).await?;
-    Ok(true)
+    cluster.visit_regions(&distinct(spans), CONCURRENCY, visit).await
 }
 
 /// Leaves one span for all raw families.

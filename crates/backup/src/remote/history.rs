@@ -1,4 +1,4 @@
-//! What the [`breaks`](super::breaks) in history and the write fences mean for a backup, a restore and a flashback.
+//! What the [`breaks`](super::breaks) in history and the closed ranges mean for a backup, a restore and a flashback.
 
 use base::Ts;
 use proto::error_code::ErrorCode;
@@ -33,7 +33,8 @@ pub fn unfinished_restore(api: ApiVersion, open: &Break) -> String {
     )
 }
 
-/// Returns true if a store has rejected a read because of a break.
+/// Returns true if a store has rejected a read because of a break, or because a restore has closed the keys.
 pub fn is_broken_read(error: &Error) -> bool {
-    matches!(error, Error::Rpc { message, .. } if ErrorCode::decode(message) == ErrorCode::BrokenHistory)
+    let Error::Rpc { message, .. } = error else { return false };
+    matches!(ErrorCode::decode(message), ErrorCode::BrokenHistory | ErrorCode::Closed)
 }

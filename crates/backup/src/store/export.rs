@@ -8,7 +8,7 @@ use base::expiry::Expiry;
 use base::{MonoTime, Ts, runtime};
 use bytes::Bytes;
 use engine::Cf;
-use engine::kv::{RegionSnapshot, SnapshotRef};
+use engine::kv::{Range, RegionSnapshot, SnapshotRef, claims};
 use prometheus::IntCounter;
 use proto::ferrite_backup::{DataFile, ExportRequest, Family, Format, Piece, Span};
 use proto::kvrpcpb::{KeyRange, LockInfo};
@@ -19,7 +19,7 @@ use txn::mvcc::{self, ChangeSink, Locks, ReadOptions, Version};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::pace::Pacer;
-use super::{BackupService, Served, Slot, check_within, raw_cf, read_error, region_error};
+use super::{BackupService, Served, Slot, check_within, raw_cf, raw_error, read_error, region_error};
 use crate::Error;
 use crate::data_file::{self, stored_files};
 use crate::tikv::{self, EncryptionKey};
@@ -73,7 +73,20 @@ impl BackupService {
                 "invalid backup timestamp {ts}: expected one from PD, after {base_ts}"
             )));
         }
-        let (call, span) = self.begin(request.source.unwrap_or_default())?;
+        let source = request.source.unwrap_or_default();
+        let skips_restores = source.skips_restores;
+        let (call, mut span) = self.begin(source)?;
+        match self.first_restore(&call, &span, ts, skips_restores).await? {
+            Some(closed) if closed.start == span.start => {
+                let span = Some(Span { end: closed.end, ..span });
+                return Ok(Exported::Piece(Piece {
+                    span,
+                    ..Piece::default()
+                }));
+            }
+            Some(closed) => span.end = closed.start,
+            None => {}
+        }
         let mut options = ReadOptions::snapshot(ts);
         options.bypass_locks.extend(request.bypass_locks.into_iter().map(Ts));
         let snapshot = self.view(&call, &span, &mut options, base_ts).await?;
@@ -116,10 +129,37 @@ impl BackupService {
         };
         let snapshot = match span.family() {
             Family::Txn => self.parts.txn.view_for_backup(call, range, options, base_ts).await?,
-            _ => call::snapshot(&*self.parts.kv, call, call.now).await.map_err(region_error)?,
+            _ => {
+                let ranges = || [Range::new(&span.start, &span.end)];
+                self.parts
+                    .importer
+                    .raw()
+                    .view(call, call.now, ranges)
+                    .await
+                    .map_err(raw_error)?
+            }
         };
         check_within(&*snapshot, span)?;
         Ok(snapshot)
+    }
+
+    /// Returns the first part of `span` that a restore has kept closed since `ts` or earlier, if the export `skips` those.
+    async fn first_restore(&self, call: &Call, span: &Span, ts: Ts, skips: bool) -> Served<Option<Range>> {
+        if !skips {
+            return Ok(None);
+        }
+        let snapshot = call::snapshot(&*self.parts.kv, call, call.now).await.map_err(region_error)?;
+        check_within(&*snapshot, span)?;
+        let state = crate::blocking::unblock(move || snapshot.feed_state())
+            .await
+            .map_err(read_error)?;
+        let target = claims::Target {
+            raw: span.family() != Family::Txn,
+            range: Range::new(&span.start, &span.end),
+        };
+        let mut found = claims::within(&state.claims(), &target);
+        found.retain(|claim| claims::is_restore(claim) && claim.since_ts <= ts.0);
+        Ok(found.iter().map(claims::range_of).min_by_key(|range| range.start.clone()))
     }
 }
 

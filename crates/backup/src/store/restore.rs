@@ -11,7 +11,7 @@ use storage::call::{self, Call};
 use txn::mvcc::{self, ChangeSink, Version};
 
 use super::source::Filter;
-use super::{BackupService, Served, check_within, import_error, raw_cf, read_error, region_error};
+use super::{BackupService, Served, check_within, import_error, raw_cf, raw_error, read_error, region_error};
 use crate::checksum;
 
 impl BackupService {
@@ -52,10 +52,7 @@ impl BackupService {
             return Ok(());
         };
         let deleted = self.parts.importer.raw().delete_region_keys(&call, cf, start, end).await;
-        deleted.map_err(|error| match error {
-            storage::raw::Error::Region { source, .. } => region_error(source),
-            other => import_error(other.into()),
-        })
+        deleted.map_err(raw_error)
     }
 
     pub(super) async fn stage_span(&self, request: StageRequest) -> Served<StageResponse> {

@@ -21,6 +21,11 @@ impl Snapshot {
         self.0.ts()
     }
 
+    /// Returns when the primary had this state in Unix milliseconds, if this is the recovery point of a standby or a fenced cluster.
+    pub fn stale_time_ms(&self) -> Option<u64> {
+        self.0.stale_time_ms()
+    }
+
     /// Returns the value of `key`, or `None` if there is none.
     pub async fn get(&self, key: impl Key) -> Result<Option<Bytes>, Error> {
         self.0.get(key.into_key()).await

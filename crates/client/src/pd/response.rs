@@ -71,4 +71,5 @@ responses!(
     pdpb::GetAllKeyspacesGcStatesResponse,
     keyspacepb::LoadKeyspaceResponse,
     ferrite_clock::GetJumpsResponse,
+    ferrite_clock::GetRecoveryPointResponse,
 );

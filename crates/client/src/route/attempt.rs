@@ -301,6 +301,7 @@ impl Router {
         context.max_execution_duration_ms = call.left().as_millis().max(1) as u64;
         context.is_retry_request = call.on_send();
         context.ferrite_fence_token = self.fence_token.load(Ordering::Relaxed);
+        context.ferrite_reads_recovery_point |= self.reads_recovery_points.load(Ordering::Relaxed);
         if self.is_background.load(Ordering::Relaxed) {
             context.set_priority(kvrpcpb::CommandPri::Low);
         }

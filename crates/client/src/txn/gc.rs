@@ -28,6 +28,11 @@ pub trait GcPolicy: Sync {
     /// Returns true to go on although the locks of the transaction `start_ts` could not be resolved.
     fn may_skip(&self, start_ts: Ts, error: &Error) -> bool;
 
+    /// Returns false to leave a lock alone whatever its age.
+    fn selects(&self, _lock: &LockInfo) -> bool {
+        true
+    }
+
     /// Sees each lock that the scan finds, also those that are left alone.
     fn on_lock(&self, _lock: &LockInfo) {}
 
@@ -179,7 +184,11 @@ impl TxnClient {
             let is_due = |lock: &LockInfo| {
                 Ts(lock.lock_version) <= policy.safe_point(&lock.key).max(policy.safe_point(&lock.primary_lock))
             };
-            let locks: Vec<LockInfo> = response.locks.into_iter().filter(is_due).collect();
+            let locks: Vec<LockInfo> = response
+                .locks
+                .into_iter()
+                .filter(|lock| is_due(lock) && policy.selects(lock))
+                .collect();
             resolved += locks.len();
             self.resolve_or_skip(&mut call, locks, policy).await?;
             match next {

@@ -175,14 +175,6 @@ impl TxnClient {
         self.core.router.pd.timestamp_within(&mut self.call()).await
     }
 
-    /// Returns true if a restore of `key` has begun and not ended. Returns false on TiKV, and for a tenant, which may not
-    /// list restores.
-    #[doc(hidden)]
-    pub async fn is_restoring(&self, key: Bytes) -> Result<bool, Error> {
-        let router = &self.core.router;
-        router.is_restoring(&mut self.call(), &router.form.wire(key)).await
-    }
-
     /// Encodes `key` as a region boundary.
     pub fn border(&self, key: impl Into<Bytes>) -> Bytes {
         self.core.router.form.boundary(&self.core.router.form.wire(key.into()))
@@ -215,6 +207,15 @@ impl TxnClient {
     /// Returns a snapshot at `ts`, which must be a timestamp from PD or [`Ts::MAX`].
     pub fn snapshot(&self, ts: Ts) -> Snapshot {
         Snapshot::new(self.core.clone(), ts, self.deadline)
+    }
+
+    /// Returns the latest snapshot of `range` that may be read here, for a reader that accepts stale data.
+    ///
+    /// On a [standby or a fenced cluster](crate::ErrorCode::Fenced), which rejects other reads, that is its recovery point: an
+    /// earlier state of the primary, with whole transactions. On a primary, it is the present. Read no other keys with it.
+    pub async fn recovery_point(&self, range: impl Into<KeyRange>) -> Result<Snapshot, Error> {
+        let (ts, time) = self.core.router.recovery_point(&mut self.call(), false, range.into()).await?;
+        Ok(self.snapshot(ts).at_recovery_point(time))
     }
 
     /// Waits for the background work started so far, which releases the locks of finished transactions.
@@ -256,8 +257,16 @@ impl TxnClient {
             .store(true, std::sync::atomic::Ordering::Relaxed);
     }
 
-    /// For Ferrite's own tools: the writes of this client and its clones succeed only while `owner` has fenced their keys. Zero
-    /// makes them ordinary writes again.
+    /// For Ferrite's own tools: standbys and fenced clusters serve all reads of this client and its clones. The caller must know
+    /// which timestamps are recovery points.
+    #[doc(hidden)]
+    pub fn read_recovery_points(&self) {
+        let router = &self.core.router;
+        router.reads_recovery_points.store(true, std::sync::atomic::Ordering::Relaxed);
+    }
+
+    /// For Ferrite's own tools: this client and its clones use the keys that `owner` has closed, and write no others. Zero makes
+    /// them ordinary clients again.
     #[doc(hidden)]
     pub fn set_fence_token(&self, owner: Ts) {
         self.core

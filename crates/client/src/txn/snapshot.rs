@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use base::Ts;
+use base::{Ts, WallTime};
 use bytes::Bytes;
 use futures::stream::BoxStream;
 use parking_lot::Mutex;
@@ -31,6 +31,8 @@ pub struct Snapshot {
     ts: Ts,
     deadline: Duration,
     from: ReadFrom,
+    /// For the recovery point of a standby or a fenced cluster, when the primary had its state.
+    stale_time: Option<WallTime>,
     /// Whether batch gets and scans ask for commit timestamps.
     needs_commit_ts: bool,
     /// The transaction whose commit these reads validate. They bypass its locks, and push no other transaction.
@@ -53,6 +55,7 @@ impl Snapshot {
             ts,
             deadline,
             from: ReadFrom::Leader,
+            stale_time: None,
             needs_commit_ts: false,
             validated: None,
             history_ts: Ts(0),
@@ -71,6 +74,16 @@ impl Snapshot {
     /// Returns the read timestamp. [`Ts::MAX`] reads the latest version of each key, which is not consistent across keys.
     pub fn ts(&self) -> Ts {
         self.ts
+    }
+
+    /// For the [recovery point](super::TxnClient::recovery_point) of a standby or a fenced cluster, returns when the primary had
+    /// this state, in Unix milliseconds.
+    pub fn stale_time_ms(&self) -> Option<u64> {
+        self.stale_time.map(|time| time.0)
+    }
+
+    pub(super) fn at_recovery_point(self, stale_time: Option<WallTime>) -> Snapshot {
+        Snapshot { stale_time, ..self }
     }
 
     /// Returns the value of `key`, or `None` if it does not exist.
@@ -210,6 +223,7 @@ impl Snapshot {
         kvrpcpb::Context {
             resolved_locks: self.passed.lock().iter().copied().collect(),
             ferrite_history_ts: self.history_ts.0,
+            ferrite_reads_recovery_point: self.stale_time.is_some(),
             ..self.from.context()
         }
     }

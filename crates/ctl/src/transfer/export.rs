@@ -40,6 +40,9 @@ pub struct ExportArgs {
     /// The result is no snapshot, and lacks the regions that have no replica there.
     #[arg(long, value_name = "ID")]
     from_store: Option<u64>,
+    /// On a standby or a fenced cluster, export its recovery point.
+    #[arg(long, conflicts_with = "from_store")]
+    stale: bool,
     /// Replace the file if it exists.
     #[arg(long)]
     yes: bool,
@@ -86,7 +89,7 @@ pub async fn run(global: &crate::Args, out: &mut Output<impl Write>, args: &Expo
             let write = async |records: &[Record]| write(records).await.map_err(failed);
             (replica::copy(&cluster, store, range, keeps_ttl, write).await?, None)
         }
-        None => match export(&cluster, &range, args.selection.ttl(), &notify, write).await {
+        None => match export(&cluster, &range, args.selection.ttl(), args.stale, &notify, write).await {
             Err(Error::Output(error)) => return Err(failed(error)),
             exported => exported?,
         },

@@ -9,8 +9,9 @@ use bytes::Bytes;
 use prost::Message;
 use proto::ferrite_raft::break_update::Action;
 use proto::ferrite_raft::range_event::Kind;
-use proto::ferrite_raft::{self as wire, BreakUpdate, Cause, Claim, JournaledRange, RangeEvent, SetJournal};
+use proto::ferrite_raft::{self as wire, BreakUpdate, Cause, Claim, Holder, JournaledRange, RangeEvent, SetJournal};
 
+use super::claims::Target;
 use super::{Modify, Range, breaks, claims, journal};
 use crate::{Batch, Cf, Error, Result, Snapshot, keys};
 
@@ -84,9 +85,9 @@ impl FeedState {
         self.0.has_expiries = true;
     }
 
-    /// Returns the parts of a range of transactional keys that have no fence and no unfinished restore, in order.
+    /// Returns the parts of a range of transactional keys that no job has closed, in order.
     pub fn unclaimed(&self, range: &Range) -> Vec<Range> {
-        let of_txn = self.0.restores.iter().chain(&self.0.fences).filter(|claim| !claim.raw);
+        let of_txn = self.0.restores.iter().chain(&self.0.closed).filter(|claim| !claim.raw);
         claims::uncovered(range, of_txn.map(claims::range_of))
     }
 
@@ -102,17 +103,26 @@ impl FeedState {
 
     /// Returns the breaks that have ended, and then the open ones.
     pub fn breaks(&self) -> impl Iterator<Item = RangeEvent> {
-        let open = self.0.restores.iter().map(|claim| breaks::of_restore(claim, None));
+        let of_restores = self.0.closed.iter().filter(|claim| claims::is_restore(claim));
+        let open = of_restores
+            .chain(&self.0.restores)
+            .map(|claim| breaks::of_restore(claim, None));
         self.0.events.iter().cloned().chain(open)
     }
 
-    pub fn fences(&self) -> &[Claim] {
-        &self.0.fences
+    /// Returns all claims. Those that a job has made below cluster level 7 lack its ID.
+    pub fn claims(&self) -> Vec<Claim> {
+        let of_restores = self.0.restores.iter().cloned().map(as_restore);
+        self.0.closed.iter().cloned().chain(of_restores).collect()
     }
 
-    /// Returns the number of open restores and fences.
+    /// Returns the claims that every release checks writes against, and of which an entry has the digest.
+    pub fn fences(&self) -> &[Claim] {
+        &self.0.closed
+    }
+
     pub fn claim_count(&self) -> usize {
-        self.0.restores.len() + self.0.fences.len()
+        self.0.restores.len() + self.0.closed.len()
     }
 
     /// Returns the timestamp from which no break prevents a read.
@@ -211,12 +221,16 @@ impl FeedState {
             let parts = self.0.events.iter().filter(is_later);
             Vec::from_iter(parts.filter_map(|event| breaks::range_of(event).intersection(&target.range)))
         };
+        let ending = if is_of_restore(update) {
+            Cause::Restore
+        } else {
+            Cause::Promotion
+        };
         let is_done = match update.action() {
             _ if self.has_later_owner(update) => return Progress::Superseded,
-            Action::OpenRestore if !later(Cause::Restore).is_empty() => return Progress::Superseded,
-            Action::Fence if !later(Cause::Promotion).is_empty() => return Progress::Superseded,
-            Action::OpenRestore | Action::Fence => claims::is_owned(self.claims_of(update), &target, owner),
-            Action::EndRestore | Action::Unfence => claims::within(self.claims_of(update), &target).is_empty(),
+            Action::Close | Action::OpenRestore | Action::Fence if !later(ending).is_empty() => return Progress::Superseded,
+            Action::Close | Action::OpenRestore | Action::Fence => claims::is_owned(&self.claims_of(update), &target, owner),
+            Action::Open | Action::EndRestore | Action::Unfence => self.claims_of(update).is_empty(),
             Action::Record => claims::uncovered(&target.range, later(update.cause())).is_empty(),
             Action::Unknown => true,
         };
@@ -228,25 +242,17 @@ impl FeedState {
         if self.has_later_owner(update) {
             return Vec::new();
         }
-        let (target, owner) = (claims::target_of(update.raw, &update.start, &update.end), update.owner);
+        let target = claims::target_of(update.raw, &update.start, &update.end);
         let changed = match update.action() {
-            Action::OpenRestore => {
-                let opened = claims::acquire(&mut self.0.restores, &target, owner, ts.0);
-                Vec::from_iter(opened.iter().map(|claim| breaks::of_restore(claim, None)))
-            }
-            Action::EndRestore => {
-                let ended = claims::release(&mut self.0.restores, &target);
-                Vec::from_iter(ended.iter().map(|claim| breaks::of_restore(claim, Some(ts))))
+            Action::Close | Action::OpenRestore | Action::Fence => self.close(update, &target, ts),
+            Action::Open | Action::EndRestore | Action::Unfence => {
+                let ended = self
+                    .release(&target, is_of_restore(update))
+                    .into_iter()
+                    .filter(claims::is_restore);
+                Vec::from_iter(ended.map(|claim| breaks::of_restore(&claim, Some(ts))))
             }
             Action::Record => vec![breaks::new(update.cause(), target.raw, &target.range, ts)],
-            Action::Fence => {
-                claims::acquire(&mut self.0.fences, &target, owner, ts.0);
-                Vec::new()
-            }
-            Action::Unfence => {
-                claims::release(&mut self.0.fences, &target);
-                Vec::new()
-            }
             Action::Unknown => Vec::new(),
         };
         self.0.events.extend(changed.iter().filter(|event| !event.is_open).cloned());
@@ -261,7 +267,7 @@ impl FeedState {
             journaled: self.journaled_parts(range).collect(),
             events: self.0.events.iter().filter_map(|event| breaks::clip(event, range)).collect(),
             restores: clip(&self.0.restores),
-            fences: clip(&self.0.fences),
+            closed: clip(&self.0.closed),
             has_expiries: self.0.has_expiries,
         })
     }
@@ -271,7 +277,7 @@ impl FeedState {
         self.0.journaled.extend(other.0.journaled);
         self.0.events.extend(other.0.events);
         self.0.restores.extend(other.0.restores);
-        self.0.fences.extend(other.0.fences);
+        self.0.closed.extend(other.0.closed);
         self.0.has_expiries |= other.0.has_expiries;
         self.normalize();
     }
@@ -285,21 +291,61 @@ impl FeedState {
         found.max_by_key(breaks::rank)
     }
 
-    /// Returns the list that an update changes.
-    fn claims_of(&self, update: &BreakUpdate) -> &[Claim] {
-        match update.action() {
-            Action::OpenRestore | Action::EndRestore => &self.0.restores,
-            Action::Fence | Action::Unfence => &self.0.fences,
-            Action::Record | Action::Unknown => &[],
+    /// Gives `target` to the update's owner. Returns the breaks of the restores that begin or end with that.
+    fn close(&mut self, update: &BreakUpdate, target: &Target, ts: Ts) -> Vec<RangeEvent> {
+        let is_restore = is_of_restore(update);
+        let (taken, mut changed) = (self.release(target, is_restore), Vec::new());
+        if update.action() == Action::Close {
+            let ended = self.release(target, !is_restore).into_iter().filter(claims::is_restore);
+            changed.extend(ended.map(|claim| breaks::of_restore(&claim, Some(ts))));
         }
+        let new = Claim {
+            raw: target.raw,
+            start: target.range.start.clone(),
+            end: target.range.end.clone(),
+            owner: update.owner,
+            since_ts: ts.0,
+            holder: update.holder,
+            job: update.job.clone(),
+        };
+        let list = match update.action() {
+            Action::OpenRestore => &mut self.0.restores,
+            _ => &mut self.0.closed,
+        };
+        let added = claims::acquire(list, &new, &taken);
+        changed.extend(
+            added
+                .iter()
+                .filter(|_| is_restore)
+                .map(|claim| breaks::of_restore(claim, None)),
+        );
+        changed
+    }
+
+    /// Removes and returns the claims of restores in `target`, or those of the other jobs.
+    fn release(&mut self, target: &Target, of_restores: bool) -> Vec<Claim> {
+        let mut released = claims::release(&mut self.0.closed, target);
+        let others = released.extract_if(.., |claim| claims::is_restore(claim) != of_restores);
+        self.0.closed.extend(others);
+        if of_restores {
+            released.extend(claims::release(&mut self.0.restores, target).into_iter().map(as_restore));
+        }
+        released
+    }
+
+    /// Returns the claims that an update would replace or remove.
+    fn claims_of(&self, update: &BreakUpdate) -> Vec<Claim> {
+        let mut found = claims::within(&self.claims(), &claims::target_of(update.raw, &update.start, &update.end));
+        found.retain(|claim| match update.action() {
+            Action::Close => true,
+            Action::Record | Action::Unknown => false,
+            _ => claims::is_restore(claim) == is_of_restore(update),
+        });
+        found
     }
 
     fn has_later_owner(&self, update: &BreakUpdate) -> bool {
-        let parts = claims::within(
-            self.claims_of(update),
-            &claims::target_of(update.raw, &update.start, &update.end),
-        );
-        parts.iter().any(|part| part.owner > update.owner)
+        self.claims_of(update).iter().any(|claim| claim.owner > update.owner)
     }
 
     fn journaled_parts(&self, range: &Range) -> impl Iterator<Item = JournaledRange> {
@@ -335,8 +381,18 @@ impl FeedState {
         });
         breaks::normalize(&mut self.0.events);
         claims::normalize(&mut self.0.restores);
-        claims::normalize(&mut self.0.fences);
+        claims::normalize(&mut self.0.closed);
     }
+}
+
+fn as_restore(mut claim: Claim) -> Claim {
+    claim.set_holder(Holder::Restore);
+    claim
+}
+
+/// Returns true if the update concerns a restore's claim, and not that of a standby or a switchover.
+fn is_of_restore(update: &BreakUpdate) -> bool {
+    matches!(update.action(), Action::OpenRestore | Action::EndRestore) || update.holder() == Holder::Restore
 }
 
 fn journaled(range: &Range, since_ts: u64) -> JournaledRange {

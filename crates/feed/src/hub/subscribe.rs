@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use base::{MonoTime, RegionId, Ts};
+use engine::kv::claims::{self, Closure};
 use engine::kv::{self, FeedState, RegionSnapshot, RegionView, region_range};
 use engine::{Snapshot, staging};
 use proto::cdcpb::event::{Event as Payload, Row};
@@ -204,6 +205,16 @@ impl Hub {
     fn read_history(&self, snapshot: &dyn Snapshot, subscribed: &Registration, dialect: Dialect) -> Result<Vec<Row>, Error> {
         let (range, checkpoint) = (&subscribed.range, subscribed.checkpoint);
         let state = FeedState::read_with_store_events(snapshot, subscribed.region, range)?;
+        // A follower learns of restores from its rows, and of a standby's recovery points from PD.
+        let target = claims::Target {
+            raw: subscribed.is_raw,
+            range: range.clone(),
+        };
+        if !subscribed.accepts_breaks
+            && let Some(claim) = claims::within(&self.parts.tap.closing_reads(&state), &target).first()
+        {
+            return Err(Error::Closed(Closure::of(claim)));
+        }
         // A store raises its safe point before it removes anything, so this covers what the snapshot lacks.
         let safe_points = self.parts.safe_point.all();
         let oldest = if subscribed.is_raw {

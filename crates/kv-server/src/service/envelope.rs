@@ -35,6 +35,7 @@ impl Envelope {
                 cluster: ClusterId(context.cluster_id),
                 priority: priority_of(context),
                 fence_token: context.ferrite_fence_token,
+                reads_recovery_point: context.ferrite_reads_recovery_point,
                 ..kv::Context::default()
             },
             store: peer.store_id,

@@ -33,6 +33,8 @@ use super::{Arrival, Identity, error_response};
 
 /// A request has two keys and a name.
 const REQUEST_BYTES_MAX: usize = 1 << 20;
+/// The ID is stored in each region, and shown in errors.
+const JOB_ID_BYTES_MAX: usize = 32;
 const FEATURES_HEADER: &str = "features";
 const MULTIPLEXING: &str = "stream-multiplexing";
 
@@ -205,6 +207,9 @@ fn check_update(update: &BreakUpdate) -> Result<(), String> {
     match update.action() {
         Action::Unknown => Err(format!("unknown action {}", update.action)),
         Action::Record if !is_recordable => Err(format!("cannot record {} as a break", update.cause())),
+        _ if update.job.len() > JOB_ID_BYTES_MAX || !update.job.bytes().all(|byte| byte.is_ascii_alphanumeric()) => {
+            Err(format!("a job ID has at most {JOB_ID_BYTES_MAX} letters and digits"))
+        }
         _ if update.owner == 0 => Err("the owner must be a timestamp that PD has issued".to_owned()),
         _ => Ok(()),
     }

@@ -260,7 +260,7 @@ pub(super) fn status_of(error: &import::Error) -> Option<Status> {
     let import::Error::Region { act, source } = error else {
         return None;
     };
-    if matches!(source, kv::Error::Fenced | kv::Error::FenceLost) {
+    if matches!(source, kv::Error::Closed(_) | kv::Error::FenceLost) {
         return Some(Status::failed_precondition(source.to_string()));
     }
     (of_region(source.clone(), *act) == WireError::Undetermined).then(|| Status::unavailable(UNDETERMINED))

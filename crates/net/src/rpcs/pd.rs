@@ -122,7 +122,8 @@ pub(super) const SERVICES: &[Service] = &[
         rpc("GetWantedRegions", Peer, Denied, Unlogged),
     ]),
     ("ferrite_clock.Clock", &[
-        rpc("GetJumps", Client, Allowed,  Unlogged),
+        rpc("GetJumps",         Client, Allowed,  Unlogged),
+        rpc("GetRecoveryPoint", Client, Allowed,  Unlogged),
     ]),
     ("ferrite_agent.BackupSchedules", &[
         rpc("List",   Client, Denied,   Unlogged),

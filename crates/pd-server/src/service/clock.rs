@@ -1,9 +1,9 @@
-//! `ferrite_clock.Clock`: serves the jumps of the TSO.
+//! `ferrite_clock.Clock`: serves the jumps of the TSO, and recovery points.
 
-use base::ClockMap;
+use base::{ClockMap, KeyRange};
 use pd::{Handle, Reply, Request};
 use proto::ferrite_clock::clock_server::Clock;
-use proto::ferrite_clock::{GetJumpsRequest, GetJumpsResponse};
+use proto::ferrite_clock::{GetJumpsRequest, GetJumpsResponse, GetRecoveryPointRequest, GetRecoveryPointResponse};
 use tonic::{Request as Call, Response, Status};
 
 use super::rpc::mismatch;
@@ -28,5 +28,29 @@ impl Clock for PdService {
             header: Some(self.header(None)),
             jumps: pd::tso::encode_jumps(map.jumps()),
         }))
+    }
+
+    async fn get_recovery_point(
+        &self,
+        call: Call<GetRecoveryPointRequest>,
+    ) -> Result<Response<GetRecoveryPointResponse>, Status> {
+        let GetRecoveryPointRequest { header, raw, start, end } = call.into_inner();
+        self.check_cluster(header)?;
+        // A job that the roles lack closes its keys after this timestamp.
+        let now = match ask(&self.handle, Request::Tso { count: 1 }).await.map_err(error::to_status)? {
+            Reply::Timestamps { last, .. } => last,
+            other => mismatch(other),
+        };
+        let roles = crate::jobs::roles(&self.handle).await.map_err(error::to_status)?;
+        let clock = clock_map(&self.handle).await.map_err(error::to_status)?;
+        let mut response = GetRecoveryPointResponse {
+            header: Some(self.header(None)),
+            ..GetRecoveryPointResponse::default()
+        };
+        match roles.point_of(raw, &KeyRange { start, end }, now, &clock) {
+            Ok(point) => (response.ts, response.time_ms) = (point.ts.0, point.time.map_or(0, |time| time.0)),
+            Err(error) => response.error = error.to_string(),
+        }
+        Ok(Response::new(response))
     }
 }

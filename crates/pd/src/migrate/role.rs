@@ -1,10 +1,20 @@
 //! The records of standbys and fences of releases up to 0.5.0, which have no link to the other cluster.
 
-use proto::ferrite_backup::Job;
+use base::{Ts, WallTime};
+use proto::ferrite_backup::{Job, StandbyCheckpoint};
 
 use crate::role::{Entry, Extent, Role};
 
 impl Entry {
+    /// Returns the time of a standby's recovery point on the source's clock. Release 0.3.0 records only its timestamp.
+    pub fn source_time(state: &StandbyCheckpoint) -> Option<WallTime> {
+        match (state.source_time_ms, state.source_ts) {
+            (0, 0) => None,
+            (0, ts) => Some(WallTime(Ts(ts).physical_ms())),
+            (time_ms, _) => Some(WallTime(time_ms)),
+        }
+    }
+
     /// Such a fence records only that it is complete, by its snapshot timestamp.
     pub(crate) fn is_incomplete_old_fence(job: &Job) -> bool {
         job.snapshot_ts == 0

@@ -1,8 +1,8 @@
-//! Keeps the region's [`FeedState`]: the applier journals raw writes, records breaks in history, and enforces write fences.
+//! Keeps the region's [`FeedState`]: the applier journals raw writes, records breaks in history, and enforces the claims of jobs.
 //!
 //! A write to a journaled range must carry a timestamp. A leader that did not know of the range has proposed it without one.
 //! Every replica then rejects the entry, and the writer retries. The same happens to a write that was checked against other
-//! fences than the region has now.
+//! claims than the region has now.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,7 +13,8 @@ use bytes::Bytes;
 use engine::kv::{AppliedBatch, Error as KvError, FeedState, Modify, Range, breaks, claims, expiries, journal, region_range};
 use engine::staging::Loaded;
 use engine::{Batch, Cf};
-use proto::ferrite_raft::{BreakUpdate, Cause, Command, RangeEvent, SetJournal, Stamp};
+use proto::ferrite_raft::break_update::Action;
+use proto::ferrite_raft::{BreakUpdate, Cause, Command, Holder, RangeEvent, SetJournal, Stamp};
 use proto::metapb::RegionEpoch;
 
 use super::Applier;
@@ -88,10 +89,10 @@ impl Applier {
         }
     }
 
-    /// Fails if the fences have changed since the leader checked the entry's writes against them.
+    /// Fails if the claims have changed since the leader checked the entry's writes against them.
     pub(super) fn check_fences(&self, entry: &Command) -> std::result::Result<(), KvError> {
         let is_current = entry.checked_fences == claims::digest(self.feed_state.fences());
-        let reason = "the write fences of the region have just changed";
+        let reason = "a job has just closed or opened keys of the region";
         is_current.then_some(()).ok_or(KvError::Busy { reason })
     }
 
@@ -220,6 +221,9 @@ impl Applier {
         let mut changed = Vec::new();
         self.change_feed_state(|state| changed = state.update(update, ts));
         self.range_events.extend(changed);
+        // The subscriptions register again, and only those of followers pass the claim. A restore's break ends the others.
+        let closes_without_break = update.action() == Action::Close && update.holder() != Holder::Restore;
+        self.is_feed_reset |= closes_without_break;
         // The sweep has ignored the keys of a claim that ends here.
         self.forget_expiries();
         Ok(())
@@ -233,6 +237,11 @@ impl Applier {
     ) {
         if self.feed_state.is_empty() {
             return;
+        }
+        if self.feed_state.claim_count() > 0 {
+            self.registry
+                .tap()
+                .on_split(self.region_id(), region::epoch(&self.region).version);
         }
         for child in created {
             let state = self.feed_state.clipped(&region_range(child));

@@ -1,4 +1,4 @@
-//! What a store offers to its change feeds, and its check of write fences.
+//! What a store offers to its change feeds, and its check of writes against claims.
 
 use std::sync::Arc;
 
@@ -22,13 +22,13 @@ impl RaftStore {
             .get(region, |delegate| (delegate.region.clone(), delegate.term))
     }
 
-    /// Changes the journaled ranges, the breaks or the fences of a region that this store leads.
+    /// Changes the journaled ranges, the breaks or the claims of a region that this store leads.
     pub fn change_feed_state(&self, ctx: Context, change: feed_state::Change, reply: Reply<()>) {
         let change = Box::new(change);
         self.shared.send_request(ctx.region, Event::FeedState { ctx, change, reply });
     }
 
-    /// Fails a write that a fence seems to reject. Clients do not retry that error, so only a confirmed leader may return it.
+    /// Fails a write that a claim seems to reject. Clients do not retry that error, so only a confirmed leader may return it.
     pub(super) fn reject_fenced(&self, ctx: &Context, changes: Vec<Modify>, reply: Reply<()>) {
         let read = Context {
             replica_read: false,
@@ -37,7 +37,7 @@ impl RaftStore {
         let (registry, ctx) = (self.shared.registry.clone(), ctx.clone());
         let check_again = move |snapshot: Result<SnapshotRef, Error>| {
             let checked = registry.tap().check_fences(&ctx, changes.iter().map(Modify::target));
-            // The applier publishes the fences of a split before the peer learns of it.
+            // The applier publishes the claims of a split before the peer learns of it.
             let applied = registry.held(ctx.region).and_then(|(_, region)| region);
             let is_current = applied.is_some_and(|region| view::check_epoch(&region, &ctx).is_ok());
             reply(Err(match (snapshot, checked) {
@@ -46,7 +46,7 @@ impl RaftStore {
                 (Err(error), _) => error,
                 (Ok(_), Err(error)) if is_current => error,
                 (Ok(_), _) => Error::Busy {
-                    reason: "the write fences of the region have just changed",
+                    reason: "a job has just closed or opened keys of the region",
                 },
             }));
         };

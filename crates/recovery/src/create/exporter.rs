@@ -14,7 +14,7 @@ use base::runtime;
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, stream};
 use parking_lot::Mutex;
-use proto::ferrite_backup::{self, BackupCheckpoint, ExportRequest, Family, Piece, Span};
+use proto::ferrite_backup::{self, BackupCheckpoint, ExportRequest, Family, Piece, RegionSpan, Span};
 use proto::pdpb;
 use tokio::sync::{Notify, Semaphore};
 
@@ -202,6 +202,11 @@ impl Exporter<'_> {
             ..
         } = self.job;
         let mut request = ExportRequest {
+            source: Some(RegionSpan {
+                reads_recovery_point: self.job.has_fenced_keys,
+                skips_restores: !header.incomplete_keyspaces.is_empty(),
+                ..RegionSpan::default()
+            }),
             storage: directory.location.to_wire(),
             backup_id: header.id.clone(),
             snapshot_ts: snapshot::ts_of(header, part).0,

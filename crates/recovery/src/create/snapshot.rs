@@ -10,7 +10,7 @@ use backup::stored::{Backup, keyspace_name};
 use backup::{Coverage, Error, Result, span};
 use base::Ts;
 use engine::kv::{self, Range};
-use pd::role::Role;
+use pd::role::{NoPoint, Role};
 use prost::Message;
 use proto::ferrite_backup::{Family, Job, Manifest, Span, StandbyCheckpoint, StandbyPoint};
 use proto::ferrite_raft::RangeEvent;
@@ -36,6 +36,8 @@ pub struct Survey<'a> {
     jobs: Jobs,
     /// The standbys and promotions on some of the keys. One that has not begun has written nothing, and is left out.
     standbys: Vec<Job>,
+    /// The stores serve some of the keys only at a recovery point.
+    pub has_fenced_keys: bool,
 }
 
 impl<'a> Survey<'a> {
@@ -52,6 +54,7 @@ impl<'a> Survey<'a> {
             now = later;
             (history, jobs) = list().await?;
         }
+        let has_fenced_keys = !history.fences.is_empty() || standbys.iter().any(|job| span::overlap(&job.spans, spans));
         // The keys that a switchover has left behind are in a valid state.
         for job in standbys.extract_if(.., |job| Role::of(job) == Role::Fenced) {
             history.ignore_claims(&job.spans);
@@ -65,6 +68,7 @@ impl<'a> Survey<'a> {
             history,
             jobs,
             standbys,
+            has_fenced_keys,
         })
     }
 
@@ -87,8 +91,23 @@ impl<'a> Survey<'a> {
                 incomplete.push(id);
             }
         }
+        // A standby of all keyspaces lacks what a job in its source had written only in part.
+        for job in &self.standbys {
+            let saved = checkpoints(&self.standbys, job);
+            incomplete.extend(saved.into_iter().flat_map(|saved| saved.incomplete_keyspaces));
+        }
         incomplete.sort_unstable();
         incomplete.dedup();
+    }
+
+    /// Fails if a standby has only a part of one of the keyspaces in `spans`.
+    pub fn check_keyspaces_are_whole(&self, spans: &[Span]) -> Result<()> {
+        let saved = self.standbys.iter().flat_map(|job| checkpoints(&self.standbys, job));
+        let mut incomplete = saved.flat_map(|saved| saved.incomplete_keyspaces);
+        match incomplete.find(|id| span::overlap(&span::of_keyspace(*id), spans)) {
+            Some(id) => Err(Error::Unfinished(NoPoint::Incomplete(id).to_string())),
+            None => Ok(()),
+        }
     }
 
     /// Fails if a restore of some of the keys is unfinished.

@@ -12,9 +12,10 @@ use bytes::Bytes;
 use futures::future::{join_all, try_join};
 use futures::{StreamExt, TryStreamExt, stream};
 use proto::ferrite_backup::backup_store_client::BackupStoreClient;
-use proto::ferrite_backup::{StageRequest, StageResponse};
+use proto::ferrite_backup::{RegionSpan, StageRequest, StageResponse};
 use proto::import_sstpb::MultiIngestRequest;
 use proto::import_sstpb::import_sst_client::ImportSstClient;
+use proto::kvrpcpb::Context;
 use proto::metapb::{Peer, PeerRole};
 use tokio::sync::mpsc;
 
@@ -37,7 +38,11 @@ impl Run<'_> {
         // Even a range without live keys is cleared, because its deletes would hide the older versions in the backup.
         let cleared = cluster.for_each_region(&self.work.spans, async |route| {
             self.lease.check().await?;
-            let clear = async |channel| BackupStoreClient::new(channel).clear(cluster.region_span(route)).await;
+            let target = RegionSpan {
+                fence_token: self.token.get().0,
+                ..cluster.region_span(route)
+            };
+            let clear = async |channel| BackupStoreClient::new(channel).clear(target).await;
             cluster.call_store(route.leader.store_id, clear).await.map(drop)
         });
         cleared.await?;
@@ -112,7 +117,10 @@ impl Run<'_> {
         let (cluster, response) = (self.cluster, self.stage(part, route).await?);
         let Some(staged) = response.staged else { return Ok(()) };
         let request = MultiIngestRequest {
-            context: Some(Box::new(cluster.context(route))),
+            context: Some(Box::new(Context {
+                ferrite_fence_token: self.token.get().0,
+                ..cluster.context(route)
+            })),
             ssts: vec![staged],
         };
         self.lease.check().await?;

@@ -1,10 +1,11 @@
-//! Sets the write fence of a standby. A job does that only after it has begun, so that its record explains the fence.
+//! Closes the keys of a standby. A job does that only after it has begun, so that its record explains the claim.
 
 use base::Ts;
 use client::KeyRange;
 use proto::ferrite_backup::Span;
 use tonic::Code;
 
+use crate::breaks::Holder;
 use crate::lease::Lease;
 use crate::transfer::{Dataset, Error, KeySet, Result};
 use crate::{Connections, breaks};
@@ -26,11 +27,11 @@ pub(super) async fn new_owner(connections: &Connections, lease: &Lease<'_>) -> b
     Ok(owner)
 }
 
-/// Makes `to` the only client that can write the keys.
+/// Makes `to` the only client that can use the keys.
 pub(super) async fn take(connections: &Connections, to: &Dataset, span: &Span, lease: &Lease<'_>) -> backup::Result<()> {
     let owner = new_owner(connections, lease).await?;
-    breaks::fence(connections, std::slice::from_ref(span), owner).await?;
-    to.set_fence_token(owner);
+    let token = breaks::close(connections, std::slice::from_ref(span), Holder::Standby, &lease.id(), owner).await?;
+    to.set_fence_token(token);
     Ok(())
 }
 

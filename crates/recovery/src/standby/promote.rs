@@ -21,7 +21,7 @@ use proto::jobs::{PROMOTE, STANDBY};
 use proto::keyspacepb::KeyspaceState;
 
 use super::{Standby, begun_jobs, fence, safe_point_name, source_probe, switchover_job, target_hold, undo, unlisted};
-use crate::breaks::{self, Break, Cause, History};
+use crate::breaks::{self, Break, Cause, History, Holder};
 use crate::lease::Lease;
 use crate::migrate::checked_ts;
 use crate::schedules::Link;
@@ -234,12 +234,26 @@ async fn promote_with_lease(
         }
         let owner = fence::new_owner(cluster, lease).await?;
         breaks::record(cluster, spans, Cause::Promotion, owner).await?;
+        // These stay closed, as they were in the source.
+        let incomplete = state
+            .incomplete_keyspaces
+            .iter()
+            .flat_map(|id| backup::span::of_keyspace(*id));
+        let incomplete = Vec::from_iter(incomplete.filter_map(|keys| backup::span::select(&keys, spans)));
+        breaks::close(
+            cluster,
+            &incomplete,
+            Holder::Restore,
+            "",
+            fence::new_owner(cluster, lease).await?,
+        )
+        .await?;
         // The keys have the same values at this time, at which a comparison can still read them.
         state.target_ts = cluster.pd().timestamp().await?.0;
         lease.set_checkpoint(state.encode_to_vec().into());
         lease.save().await?;
     }
-    breaks::unfence(cluster, spans, fence::new_owner(cluster, lease).await?).await?;
+    breaks::reopen(cluster, spans, Holder::Standby, fence::new_owner(cluster, lease).await?).await?;
     remove_keyspaces(cluster, &state.removed_keyspaces).await?;
     Ok((state, undone))
 }
@@ -286,5 +300,6 @@ fn promoted_at(history: &History, state: &StandbyCheckpoint) -> Option<Ts> {
 async fn connect(site: &Site, cluster: &Cluster, span: &Span) -> Result<(Dataset, KeyRange)> {
     let keys = Coverage::of(cluster.api(), std::slice::from_ref(span));
     let target = super::connect(site, cluster.api(), &keys, span.family() == Family::Txn).await?;
+    target.read_recovery_points();
     Ok((target, keys.range))
 }

@@ -25,6 +25,7 @@ use proto::ferrite_backup::{Family, Job, Span, StandbyCheckpoint, StandbyLink};
 use proto::jobs::{BACKUP, CONTINUOUS_BACKUP, PROMOTE, STANDBY, SWITCHED_OVER, SWITCHOVER};
 
 use super::{Standby, begun_jobs, fence, promote, safe_point_name, switchover_job, target_hold, whole};
+use crate::breaks::Holder;
 use crate::lease::{self, Lease};
 use crate::tenants::Tenants;
 use crate::transfer::origin::Origin;
@@ -272,7 +273,7 @@ impl Session<'_> {
         }
         part.begin(lease, true).await?;
         let owner = fence::new_owner(&self.source, lease).await?;
-        breaks::fence(&self.source, &[part.source_span()], owner).await?;
+        breaks::close(&self.source, &[part.source_span()], Holder::Switchover, &lease.id(), owner).await?;
         if let Client::Txn(client) = &part.from.client {
             client
                 .resolve_locks(part.range.clone(), self.source.timestamp().await?)

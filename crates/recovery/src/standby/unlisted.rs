@@ -8,7 +8,7 @@ use proto::ferrite_backup::{Family, Span};
 use proto::jobs::PROMOTE;
 
 use super::fence;
-use crate::breaks::{self, Cause};
+use crate::breaks::{self, Cause, Holder};
 use crate::lease::{self, Lease};
 use crate::transfer::standby_job::is_standby;
 use crate::transfer::{Error, KeySet, Result};
@@ -50,7 +50,7 @@ pub async fn open(connections: &Connections, span: &Span) -> Result<()> {
         }
         let (owner, spans) = (fence::new_owner(connections, lease).await?, std::slice::from_ref(span));
         breaks::record(connections, spans, Cause::Promotion, owner).await?;
-        breaks::unfence(connections, spans, owner).await?;
+        breaks::reopen(connections, spans, Holder::Standby, owner).await?;
         Ok(())
     });
     job.await

@@ -3,10 +3,10 @@
 use std::cell::Cell;
 use std::time::Duration;
 
-use base::Ts;
 use base::expiry::ExpiryClock;
+use base::{Ts, WallTime};
 use bytes::Bytes;
-use client::{Api, ClientOptions, Keyspace, Pd, RawClient, TxnClient};
+use client::{Api, ClientOptions, KeyRange, Keyspace, Pd, RawClient, TxnClient};
 use storage::ApiVersion;
 
 use super::{Error, Result};
@@ -101,6 +101,26 @@ impl Dataset {
         match &self.client {
             Client::Raw(client) => client.set_low_priority(),
             Client::Txn(client) => client.set_low_priority(),
+        }
+    }
+
+    /// Lets a job that knows the recovery points read the keys of a standby or a fenced cluster.
+    pub(crate) fn read_recovery_points(&self) {
+        match &self.client {
+            Client::Raw(client) => client.read_recovery_points(),
+            Client::Txn(client) => client.read_recovery_points(),
+        }
+    }
+
+    /// Lets later reads see the recovery point of `range`, and returns its timestamp and, unless the keys are a primary, its time.
+    pub(crate) async fn accept_stale(&self, range: &KeyRange) -> Result<(Ts, Option<WallTime>), client::Error> {
+        match &self.client {
+            Client::Raw(client) => Ok((self.pd().timestamp().await?, client.accept_stale(range.clone()).await?)),
+            Client::Txn(client) => {
+                let snapshot = client.recovery_point(range.clone()).await?;
+                let time = snapshot.stale_time_ms().inspect(|_| client.read_recovery_points());
+                Ok((snapshot.ts(), time.map(WallTime)))
+            }
         }
     }
 

@@ -103,7 +103,11 @@ impl Migration<'_> {
         Origin::new(to, range).check_no_open_restore().await?;
         let origin = Origin::new(from, range);
         let mut source = Source::new(from, options.ttl).await?;
-        source.ts = origin.snapshot().await?.ts;
+        let snapshot = origin.snapshot().await?;
+        if snapshot.is_recovery_point {
+            from.read_recovery_points();
+        }
+        source.ts = snapshot.ts;
         let (mut checkpoint, resumed) = self.start_or_resume(&source).await?;
         source.ts = Ts(checkpoint.snapshot_ts);
         lease.set_snapshot_ts(source.ts);

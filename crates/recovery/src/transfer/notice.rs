@@ -19,7 +19,7 @@ pub enum Notice {
     CannotResume { path: String },
     MigrationIncomplete { path: String },
     ResumingMigration { path: String },
-    ExportOfStandby,
+    StaleExport { time: String },
     ExportIncomplete { error: String },
 
     // Standbys.
@@ -73,11 +73,7 @@ impl fmt::Display for Notice {
                 "the migration is incomplete: run the same command to resume, or delete {path} to start over"
             ),
             Notice::ResumingMigration { path } => write!(f, "resuming from {path}"),
-            Notice::ExportOfStandby => write!(
-                f,
-                "warning: the keys are a standby, so the export may hold part of a transaction; use `ferrite ctl backup \
-                 create`"
-            ),
+            Notice::StaleExport { time } => write!(f, "the export has the data of {time}"),
             Notice::ExportIncomplete { error } => write!(f, "warning: the export may be incomplete: {error}"),
             Notice::Overwriting { deleted, overwritten } => write!(
                 f,
@@ -107,7 +103,7 @@ impl fmt::Display for Notice {
                 f,
                 "warning: GC in the target has passed the recovery point; do not promote before the follower has caught up"
             ),
-            Notice::Fenced => write!(f, "the standby now rejects the writes of other clients"),
+            Notice::Fenced => write!(f, "the standby now rejects other clients"),
             Notice::Unfenced { remedy } => write!(
                 f,
                 "warning: the standby accepts the writes of other clients, and may lose them; to reject them, {remedy}"
@@ -135,7 +131,8 @@ impl fmt::Display for Notice {
             ),
             Notice::IncompleteKeyspace { id } => write!(
                 f,
-                "warning: keyspace {id} is incomplete, because a restore or a standby was writing it in the source"
+                "warning: keyspace {id} stays closed, because a restore or a standby was writing it in the source; restore it, or open \
+                 it as it is with `ferrite ctl job remove --lost`"
             ),
             Notice::FencedKeys { keys, subject } => write!(
                 f,

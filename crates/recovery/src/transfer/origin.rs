@@ -4,22 +4,25 @@
 //! recovery points. PD's job records show both. The stores' breaks and fences show them even if PD was lost, but
 //! listing those asks every region.
 //!
-//! A copy of all keyspaces does not wait for a job on one of them. It takes that keyspace as it is, and knows it to be incomplete.
+//! A copy of all keyspaces does not wait for a job on one of them. It knows that keyspace to be incomplete.
 
 use std::collections::BTreeSet;
 
+use backup::span;
 use base::Ts;
+use bytes::Bytes;
 use client::KeyRange;
 use pd::role::Role;
 use proto::etcdserverpb::kv_client::KvClient;
 use proto::ferrite_backup::{Family, Job, Span, StandbyCheckpoint};
 use proto::jobs::{Jobs, PROMOTE, RESTORE, RUNNING};
 use proto::mvccpb::KeyValue;
+use storage::ApiVersion;
 use tonic::Code;
 
 use super::damage::find_damage;
 use super::standby_job::{checkpoint_of, is_standby, latest_checkpoint};
-use super::{Dataset, Error, Result, Unready};
+use super::{Dataset, Error, KeySet, Result, Unready};
 use crate::breaks::{self, Break, Cause, History};
 use crate::migrate::checked_ts;
 use crate::{Connections, Selection};
@@ -114,6 +117,32 @@ impl Origin {
         Ok(())
     }
 
+    /// Returns the parts of `range` that a copy of all keyspaces can read now. Any other copy waits for restores instead.
+    pub async fn without_restores(&self, cluster: &Dataset, range: KeyRange) -> Result<Vec<KeyRange>> {
+        if !self.has_all_keyspaces {
+            return Ok(vec![range]);
+        }
+        let bound = |key: &Bytes| {
+            if key.is_empty() {
+                Bytes::new()
+            } else {
+                cluster.boundary(key.clone())
+            }
+        };
+        let span = span::new_span(self.span.family(), bound(&range.start), bound(&range.end));
+        let mut closed = KeySet::default();
+        for open in breaks::list(&self.connections, &[span])
+            .await?
+            .breaks
+            .iter()
+            .filter(|found| found.is_open())
+        {
+            let [start, end] = span::user_bounds(ApiVersion::V2, &open.span());
+            closed.insert(&KeyRange { start, end });
+        }
+        Ok(closed.outside(range))
+    }
+
     async fn history(&self) -> Result<History> {
         or_empty(breaks::list(&self.connections, std::slice::from_ref(&self.span)).await)
     }
@@ -180,6 +209,11 @@ impl Survey {
         }
     }
 
+    /// Returns the keyspaces that have a begun job of their own.
+    pub fn unsettled_keyspaces(&self) -> Vec<u32> {
+        Vec::from_iter(self.confined.iter().filter_map(|job| Selection::keyspace_of(&job.spans)))
+    }
+
     /// Returns the keyspaces that a job may have written only in part at `ts`, which is before the survey.
     pub fn incomplete_keyspaces(&self, ts: Ts) -> Vec<u32> {
         let since = self.confined_succeeded.iter().filter(|job| job.ended_ms > ts.physical_ms());
@@ -188,7 +222,10 @@ impl Survey {
             .iter()
             .chain(since)
             .filter(|job| job.kind == RESTORE || is_standby(job));
-        Vec::from_iter(BTreeSet::from_iter(jobs.filter_map(|job| Selection::keyspace_of(&job.spans))))
+        let inherited = self.begun.iter().filter(|job| is_standby(job));
+        let inherited = inherited.flat_map(|job| checkpoint_of(job).incomplete_keyspaces);
+        let own = jobs.filter_map(|job| Selection::keyspace_of(&job.spans));
+        Vec::from_iter(BTreeSet::from_iter(own.chain(inherited)))
     }
 
     /// Returns the timestamp after the last write, if the keys were fenced for a switchover to the standby with this id.

@@ -1,11 +1,11 @@
-//! Records, ends and lists the [breaks in history](engine::kv::breaks) that jobs cause, and sets their write fences.
+//! Records, ends and lists the [breaks in history](engine::kv::breaks) that jobs cause, and closes and opens their keys.
 //!
 //! An update is a stamped write, so no resolved timestamp passes it before the subscriptions have learned of it.
 
 use base::{MonoTime, Ts, runtime};
 use engine::Batch;
 use engine::kv::feed_state::{Change, Progress};
-use engine::kv::{self, FeedState, Range, SnapshotRef, breaks, region_range, view};
+use engine::kv::{self, FeedState, Range, SnapshotRef, breaks, claims, region_range, view};
 use feed::Event;
 use proto::ferrite_feed::ListBreaksResponse;
 use proto::ferrite_feed::update_breaks_response::Outcome;
@@ -19,12 +19,16 @@ use crate::call::{self, Call};
 use crate::offload;
 use crate::stamps::NO_TIMESTAMP;
 
-/// The limit on a region's open restores and fences. Each write of the region searches the latter.
+/// The limit on a region's claims. Each request for the region searches them.
 const CLAIMS_MAX: usize = 256;
 
 impl Feeds {
     /// Applies the part of `update` that is in the call's region. The call can be repeated after any error.
     pub async fn update_breaks(&self, call: &Call, update: BreakUpdate) -> Result<Outcome, kv::Error> {
+        // Such a restore would be locked out of its own keys, because it sends no token.
+        if update.action() == Action::OpenRestore && self.parts.tap.closes_all_claims() {
+            return Ok(Outcome::Unsupported);
+        }
         // No other update is proposed between this one's check and its entry.
         let _latch = self.parts.raw.latch_region(call).await.ok_or(kv::Error::StaleCommand)?;
         let (snapshot, mut state) = self.read_state(call).await?;
@@ -34,13 +38,13 @@ impl Feeds {
         };
         let update = BreakUpdate { start, end, ..update };
         if state.progress_of(&update) == Progress::Needed {
-            let releases = matches!(update.action(), Action::EndRestore | Action::Unfence);
+            let releases = matches!(update.action(), Action::Open | Action::EndRestore | Action::Unfence);
             if !releases && state.claim_count() >= CLAIMS_MAX {
-                let reason = "the region has too many unfinished restores and fences; finish or forget their jobs";
+                let reason = "the region has too many closed ranges; finish or remove their jobs";
                 return Err(kv::Error::Busy { reason });
             }
-            if update.action() == Action::Fence && !update.raw {
-                // The fence would keep the flashback from finishing.
+            if matches!(update.action(), Action::Close | Action::Fence) && !update.raw {
+                // The claim would keep the flashback from finishing.
                 view::check_open(snapshot.region())?;
             }
             self.propose_update(call, snapshot.term(), update.clone()).await?;
@@ -54,14 +58,14 @@ impl Feeds {
         }
     }
 
-    /// Lists the breaks of the call's region that GC has not passed, and its fences.
+    /// Lists the breaks of the call's region that GC has not passed, and its claims.
     pub async fn list_breaks(&self, call: &Call) -> Result<ListBreaksResponse, kv::Error> {
         let (snapshot, mut state) = self.read_state(call).await?;
         state.drop_collected(self.parts.txn.concurrency().safe_point().lowest());
         Ok(ListBreaksResponse {
             region_error: None,
             breaks: state.breaks().collect(),
-            fences: state.fences().to_vec(),
+            fences: Vec::from_iter(state.claims().into_iter().filter(|claim| !claims::is_restore(claim))),
             flashback_start_ts: snapshot.region().flashback_start_ts,
         })
     }

@@ -15,8 +15,9 @@ mod write;
 
 use std::sync::{Arc, OnceLock};
 
-use base::MonoTime;
-use engine::kv::{self, Kv, RegionSnapshot, SnapshotRef, view};
+use base::{MonoTime, Ts};
+use engine::kv::claims::Target;
+use engine::kv::{self, Kv, Range, ReadMark, RegionSnapshot, SnapshotRef, view};
 use limits::LimitExceeded;
 
 use crate::ApiVersion;
@@ -119,6 +120,34 @@ impl Raw {
         }
         let current = vec![self.snapshot(call, call.now, OpKind::Read).await?.region().clone()];
         Err(read::read_failed(kv::Error::EpochNotMatch { current }))
+    }
+
+    /// Like `snapshot`, for a read of these ranges of region keys. Fails if a job has closed some of them.
+    pub async fn view<I: IntoIterator<Item = Range>>(
+        &self,
+        call: &Call,
+        now: MonoTime,
+        ranges: impl FnOnce() -> I,
+    ) -> Result<SnapshotRef> {
+        let mark = self.mark_read();
+        let snapshot = self.snapshot(call, now, OpKind::Read).await?;
+        self.check_open(&call.ctx, mark, ranges)?;
+        Ok(snapshot)
+    }
+
+    fn mark_read(&self) -> ReadMark {
+        self.stamper.get().map(|stamper| stamper.tap.mark_read()).unwrap_or_default()
+    }
+
+    fn check_open<I: IntoIterator<Item = Range>>(
+        &self,
+        ctx: &kv::Context,
+        mark: ReadMark,
+        ranges: impl FnOnce() -> I,
+    ) -> Result<()> {
+        let Some(stamper) = self.stamper.get() else { return Ok(()) };
+        let targets = || ranges().into_iter().map(|range| Target { raw: true, range });
+        stamper.tap.check_read(ctx, mark, Ts::MAX, targets).map_err(read::read_failed)
     }
 
     /// Returns a snapshot of the call's region that contains every write acknowledged before `now`.

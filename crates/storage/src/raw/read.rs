@@ -5,7 +5,7 @@
 use base::WallTime;
 use bytes::Bytes;
 use crc::{CRC_64_XZ, Crc};
-use engine::kv::{self, RegionSnapshot, SnapshotRef};
+use engine::kv::{self, Range, RegionSnapshot, SnapshotRef};
 use engine::{Cf, Cursor};
 use futures::FutureExt;
 use limits::ResponseQuota;
@@ -64,12 +64,16 @@ impl Raw {
         budget::run(deadline, get).await
     }
 
-    /// Takes one snapshot for the gets that arrived with `call`. Returns `None` unless that is possible without a wait.
+    /// Takes one snapshot for the gets that arrived with `call`. Returns `None` if that needs a wait, or if some of the
+    /// region's keys are closed.
     pub fn share_snapshot(&self, call: &Call) -> Option<SharedGets> {
         api::check_version(self.api, call.version).ok()?;
+        let mark = self.mark_read();
+        let snapshot = self.kv.local_snapshot(&call.ctx, call.now)?;
+        self.check_open(&call.ctx, mark, || [Range::default()]).ok()?;
         Some(SharedGets {
             api: self.api,
-            snapshot: self.kv.local_snapshot(&call.ctx, call.now)?,
+            snapshot,
             wall: call.wall,
             attempts: Attempts::default(),
         })
@@ -89,7 +93,7 @@ impl Raw {
     async fn prepare_get(&self, call: &Call, cf: &str, key: Bytes) -> Result<(SnapshotRef, Cf, Bytes)> {
         let cf = self.check(call, cf)?;
         let key = api::region_key(self.api, key)?;
-        Ok((self.snapshot(call, call.now, OpKind::Read).await?, cf, key))
+        Ok((self.view(call, call.now, || [Range::key(key.clone())]).await?, cf, key))
     }
 
     /// Returns the pairs of those `keys` that exist, in request order.
@@ -99,7 +103,9 @@ impl Raw {
             .iter()
             .map(|key| api::region_key(self.api, key.clone()))
             .collect::<Result<Vec<_>>>()?;
-        let snapshot = self.snapshot(call, call.now, OpKind::Read).await?;
+        let snapshot = self
+            .view(call, call.now, || Vec::from_iter(region_keys.iter().cloned().map(Range::key)))
+            .await?;
         let (api, wall) = (self.api, call.wall);
         let read = move |mut quota: ResponseQuota| async move {
             let (mut slice_timer, mut ahead, mut pairs) = (SliceTimer::default(), KeysAhead::default(), Vec::new());
@@ -140,7 +146,7 @@ impl Raw {
             // A range that starts after its end has no pairs.
             .filter(|bounds| !matches!(bounds, Err(Error::InvertedRange)))
             .collect::<Result<Vec<_>>>()?;
-        let snapshot = self.snapshot(call, call.now, OpKind::Read).await?;
+        let snapshot = self.view(call, call.now, || ranges_of(&bounds)).await?;
         let (api, wall) = (self.api, call.wall);
         let read = move |mut quota: ResponseQuota| async move {
             let (mut slice_timer, mut pairs) = (SliceTimer::default(), Pairs::default());
@@ -191,7 +197,7 @@ impl Raw {
             .into_iter()
             .map(|range| self.bounds(range, false))
             .collect::<Result<Vec<_>>>()?;
-        let snapshot = self.snapshot(call, call.now, OpKind::Read).await?;
+        let snapshot = self.view(call, call.now, || ranges_of(&bounds)).await?;
         let (api, wall) = (self.api, call.wall);
         let read = move |_| async move {
             let mut slice_timer = SliceTimer::default();
@@ -251,6 +257,10 @@ impl SharedGets {
         let value = self.attempts.run(|| read_value(api, wall, snapshot, cf, &key))?.ok()?;
         admit(value, &mut ResponseQuota::default()).ok()
     }
+}
+
+fn ranges_of(bounds: &[(Bytes, Bytes)]) -> Vec<Range> {
+    bounds.iter().map(|(lower, upper)| Range::new(lower, upper)).collect()
 }
 
 fn read_value(api: ApiVersion, now: WallTime, snapshot: &dyn RegionSnapshot, cf: Cf, key: &[u8]) -> Result<Option<Value>> {

@@ -127,7 +127,9 @@ impl Raw {
         let held = self
             .latched(call, OpKind::Read, self.latches.swap(call.ctx.region, keys))
             .await?;
-        let snapshot = self.snapshot(call, runtime::now(), OpKind::Read).await?;
+        let snapshot = self
+            .view(call, runtime::now(), || [engine::kv::Range::key(key.clone())])
+            .await?;
         let previous = self.read(call, snapshot.clone(), cf, key).await?.map(|value| value.user);
         let swapped = previous == swap.expected;
         if swapped {

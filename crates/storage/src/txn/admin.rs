@@ -38,13 +38,14 @@ impl Txn {
             return Err(Error::InvertedRange);
         }
         let range = Range::from(encode_boundary(start)..encode_boundary(end));
-        let is_fenced = |raw: bool| {
-            let range = range.clone();
-            self.stamper()
-                .is_some_and(|stamper| stamper.tap.has_fence_in(&Target { raw, range }))
-        };
-        if is_fenced(false) || (self.api != ApiVersion::V1 && is_fenced(true)) {
-            return Err(region(kv::Error::Fenced));
+        for raw in [false, true].into_iter().filter(|raw| !raw || self.api != ApiVersion::V1) {
+            let target = Target {
+                raw,
+                range: range.clone(),
+            };
+            self.tap()
+                .map_or(Ok(()), |tap| tap.check_store_write(&target))
+                .map_err(region)?;
         }
         self.destroy(breaks::cause_of_destruction(&range), range).await
     }

@@ -25,6 +25,9 @@ impl Txn {
         let apply = Apply::new(batch_of(request, self.keys(call)?)?)?;
         let command = Arc::new(Command::Apply(apply));
         self.check_issued(start_ts).await?;
+        if let Some(targets) = self.closed_keys(call, &command) {
+            Box::pin(self.check_fences(call, targets)).await.map_err(read::region)?;
+        }
         let cost = || throttle::command_cost(&command);
         self.throttle.admit(call, cost).await.map_err(read::region)?;
         // Only a failure can exceed the budget. It is recorded by then, so the second run is a duplicate with the same verdict.

@@ -1,5 +1,5 @@
-//! Rejects the reads that a [break in history](engine::kv::breaks) prevents, and checks [write fences](engine::kv::claims) for
-//! requests that do not go straight to [`kv::Kv::write`].
+//! Rejects the reads that a [break in history](engine::kv::breaks) prevents, and the requests for keys that a job has
+//! [closed](engine::kv::claims).
 //!
 //! A break is stored and published before it changes any data. A read compares its timestamp with the store's newest break
 //! after it has taken its snapshot. Only an older read looks for the breaks of its keys, and finds them in that same snapshot.
@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use base::{Ts, runtime};
 use engine::kv::claims::Target;
-use engine::kv::{self, FeedState, Range, SnapshotRef, feed_state};
+use engine::kv::{self, FeedState, Range, ReadMark, SnapshotRef, Tap, feed_state};
 use proto::kvrpcpb::KeyRange;
 use txn::{Command, Error as TxnError};
 
@@ -34,22 +34,52 @@ impl Txn {
         Ok(())
     }
 
-    /// Returns false if a read at `ts` needs no [`check_read`]. Call it after taking the snapshot.
+    /// Returns false if a read at `ts` needs no [`Txn::check_history`]. Call it after taking the snapshot.
     pub(super) fn may_prevent_read(&self, ts: Ts) -> bool {
         self.stamper().is_some_and(|stamper| stamper.tap.may_prevent_read(ts))
     }
 
-    /// Returns the keys of a pessimistic lock request if a fence may reject them. Its locks may stay in memory, without a write.
-    pub(super) fn fenced_lock_keys(&self, call: &Call, command: &Command) -> Option<Vec<Target>> {
-        let stamper = self.stamper().filter(|_| matches!(command, Command::PessimisticLock(_)))?;
-        let targets = || {
-            command.keys().map(|key| Target {
-                raw: false,
-                range: Range::key(key.encoded().clone()),
-            })
-        };
-        let is_rejected = stamper.tap.check_fences(&call.ctx, targets()).is_err();
-        is_rejected.then(|| targets().collect())
+    /// Returns the store's tap, if it serves change feeds and jobs.
+    pub fn tap(&self) -> Option<&Tap> {
+        self.stamper().map(|stamper| &*stamper.tap)
+    }
+
+    /// Call it before taking the snapshot of a read.
+    pub fn mark_read(&self) -> ReadMark {
+        self.tap().map(Tap::mark_read).unwrap_or_default()
+    }
+
+    /// Fails if a job has closed some of the encoded `ranges` to a read at `ts`. Call it after taking the snapshot.
+    pub(super) fn check_open(
+        &self,
+        ctx: &kv::Context,
+        mark: ReadMark,
+        ts: Ts,
+        ranges: impl FnOnce() -> Vec<KeyRange>,
+    ) -> Result<()> {
+        let Some(tap) = self.tap() else { return Ok(()) };
+        tap.check_read(ctx, mark, ts, || targets_of(ranges_of(ranges())))
+            .map_err(region)
+    }
+
+    /// Fails if the encoded `ranges` of `view` cannot be reproduced at `ts`.
+    pub(super) async fn check_history(&self, call: &Call, view: SnapshotRef, ranges: Vec<KeyRange>, ts: Ts) -> Result<()> {
+        let (state, ranges) = (read_state(call, view).await?, ranges_of(ranges));
+        if let Some(event) = state.break_for_read(&ranges, ts) {
+            let (cause, at) = (event.cause(), Ts(event.ts));
+            return Err(TxnError::BrokenHistory { ts, cause, at }.into());
+        }
+        // A follower publishes the end of a claim before its snapshots have the break that takes the claim's place.
+        let Some(tap) = self.tap() else { return Ok(()) };
+        tap.check_read_of(&state, &call.ctx, ts, targets_of(ranges)).map_err(region)
+    }
+
+    /// Returns the keys of a command if a claim may reject them. The check of its write is not enough: the command may reveal the
+    /// keys without writing them, and a pessimistic lock may stay in memory.
+    pub(super) fn closed_keys(&self, call: &Call, command: &Command) -> Option<Vec<Target>> {
+        let tap = self.tap().filter(|_| command.starts_work())?;
+        let is_rejected = tap.check_fences(&call.ctx, targets_of(command.ranges())).is_err();
+        is_rejected.then(|| targets_of(command.ranges()).collect())
     }
 
     /// Checks a write of `targets` as the confirmed leader, and returns the value for [`kv::Context::checked_fences`].
@@ -65,15 +95,6 @@ impl Txn {
     }
 }
 
-/// Fails if the encoded `ranges` of `view` cannot be reproduced at `ts`.
-pub(super) async fn check_read(call: &Call, view: SnapshotRef, ranges: Vec<KeyRange>, ts: Ts) -> Result<()> {
-    let Some(event) = read_state(call, view).await?.break_for_read(&ranges_of(ranges), ts) else {
-        return Ok(());
-    };
-    let (cause, at) = (event.cause(), Ts(event.ts));
-    Err(TxnError::BrokenHistory { ts, cause, at }.into())
-}
-
 /// Fails if the versions above `base_ts` may not describe all changes of the encoded `ranges` of `view`.
 pub(super) async fn check_increment(call: &Call, view: SnapshotRef, ranges: Vec<KeyRange>, base_ts: Ts) -> Result<()> {
     let Some(event) = read_state(call, view).await?.break_for_increment(&ranges_of(ranges), base_ts) else {
@@ -86,6 +107,10 @@ pub(super) async fn check_increment(call: &Call, view: SnapshotRef, ranges: Vec<
 async fn read_state(call: &Call, view: SnapshotRef) -> Result<FeedState> {
     let state = offload::state(call.deadline, move || view.feed_state()).await;
     Ok(state.map_err(region)?.map_err(TxnError::from)?)
+}
+
+fn targets_of(ranges: impl IntoIterator<Item = Range>) -> impl Iterator<Item = Target> {
+    ranges.into_iter().map(|range| Target { raw: false, range })
 }
 
 fn ranges_of(ranges: Vec<KeyRange>) -> Vec<Range> {

@@ -210,7 +210,7 @@ impl Txn {
         if let Command::PessimisticLock(lock) = &mut command {
             lock.expiry_time = self.expiry_time(call.now);
         }
-        if let Some(targets) = self.fenced_lock_keys(call, &command) {
+        if let Some(targets) = self.closed_keys(call, &command) {
             Box::pin(self.check_fences(call, targets)).await.map_err(read::region)?;
         }
         self.throttle

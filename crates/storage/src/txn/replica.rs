@@ -29,7 +29,7 @@ use txn::mvcc::{Isolation, ReadOptions};
 use txn::resolved_ts::ResolvedTs;
 
 use super::read::{region, run_blocking_read};
-use super::{Error, Result, Txn, breaks};
+use super::{Error, Result, Txn};
 use crate::call::{self, Call, with_deadline};
 use crate::injected_bugs::{self, Bug};
 
@@ -157,6 +157,7 @@ impl Txn {
         if self.shell.is_deleting_range() && options.ts != Ts::MAX {
             Box::pin(self.wait_for_breaks(call, options.ts)).await?;
         }
+        let mark = self.mark_read();
         // The rare paths are boxed, so that they do not enlarge every request.
         let view = if call.stale {
             Box::pin(self.stale_view(call, options, &ranges)).await?
@@ -166,13 +167,14 @@ impl Txn {
         self.check_view(&*view, options.ts, &ranges)?;
         for ts in [options.ts, options.history_ts.unwrap_or(Ts::MAX)] {
             if self.may_prevent_read(ts) {
-                Box::pin(breaks::check_read(call, view.clone(), ranges(), ts)).await?;
+                Box::pin(self.check_history(call, view.clone(), ranges(), ts)).await?;
             }
         }
+        self.check_open(&call.ctx, mark, options.ts, &ranges)?;
         Ok(view)
     }
 
-    /// Fails if a flashback or GC prevents a read of `ranges` at `ts`. The caller must also check for breaks.
+    /// Fails if a flashback or GC prevents a read of `ranges` at `ts`. The caller must also check for breaks and claims.
     pub(super) fn check_view(&self, view: &dyn RegionSnapshot, ts: Ts, ranges: impl FnOnce() -> Vec<KeyRange>) -> Result<()> {
         txn::flashback::check_read(view.region(), ts)?;
         Ok(self.concurrency.check_ranges_safe_point(ranges, ts)?)

@@ -27,13 +27,13 @@
 //! - A lock that had left the table was applied before the check, and thus before the snapshot.
 //!
 //! Every get arrived before the snapshot, so that has all writes that were acknowledged before any of them was sent. Flashbacks,
-//! safe points and breaks are checked after the snapshot, for each get's own key and timestamp.
+//! safe points, breaks and claims are checked after the snapshot, for each get's own key and timestamp.
 //!
 //! A group neither waits nor reports errors. A get that would do either gets no result, and runs again through [`Txn::get`]. Its
 //! attempt has at most raised `max_ts`, as that does too.
 
 use base::runtime;
-use engine::kv::SnapshotRef;
+use engine::kv::{self, ReadMark, SnapshotRef};
 use limits::ResponseQuota;
 use txn::Key;
 use txn::mvcc::{Found, ReadOptions, ReadStats};
@@ -47,6 +47,8 @@ use crate::offload::Attempts;
 /// A snapshot, and the gets that may read it.
 pub struct SharedGets<'a> {
     txn: &'a Txn,
+    ctx: kv::Context,
+    mark: ReadMark,
     snapshot: SnapshotRef,
     /// `None` for a get that must run alone.
     gets: Vec<Option<(Key, ReadOptions)>>,
@@ -66,10 +68,12 @@ impl Txn {
             options.cutoff = self.cutoff(options.ts, call.now);
             may_read.then_some((key, options))
         };
-        let gets = gets.map(check).collect();
+        let (gets, mark) = (gets.map(check).collect(), self.mark_read());
         let snapshot = self.kv.local_snapshot(&call.ctx, runtime::now())?;
         Some(SharedGets {
             txn: self,
+            ctx: call.ctx.clone(),
+            mark,
             snapshot,
             gets,
             attempts: Attempts::default(),
@@ -82,6 +86,9 @@ impl SharedGets<'_> {
     pub fn get(&mut self, index: usize) -> Option<(Option<Found>, ReadStats)> {
         let ((key, options), snapshot) = (self.gets[index].as_ref()?, &*self.snapshot);
         self.txn.check_view(snapshot, options.ts, || vec![range_of(key)]).ok()?;
+        self.txn
+            .check_open(&self.ctx, self.mark, options.ts, || vec![range_of(key)])
+            .ok()?;
         if self.txn.may_prevent_read(options.ts) {
             return None;
         }

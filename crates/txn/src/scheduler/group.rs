@@ -224,7 +224,7 @@ fn depends_on_batch(error: &kv::Error) -> bool {
         kv::Error::KeyNotInRegion { .. }
             | kv::Error::EntryTooLarge { .. }
             | kv::Error::DiskFull { .. }
-            | kv::Error::Fenced
+            | kv::Error::Closed(_)
             | kv::Error::FenceLost
     )
 }

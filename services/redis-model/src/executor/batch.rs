@@ -143,7 +143,7 @@ impl Group<'_> {
         }
         for job in self.jobs {
             // A blocked client waits through a failover. Without stamps, it runs again when its keys can be read.
-            if job.has_parked && matches!(error, Error::Unavailable(_) | Error::Contended) {
+            if job.has_parked && matches!(error, Error::Unavailable(_) | Error::Closed(_) | Error::Contended) {
                 report.blocked.push((job, Stamps::new()));
             } else {
                 job.work.finish(Err(error.clone()));

@@ -27,7 +27,6 @@ const RENEWAL: Duration = Duration::from_secs(4);
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 /// The least time between two beats. All members write the same counter, so a beat for every change would serialize them.
 const BEAT_INTERVAL: Duration = Duration::from_millis(250);
-const RESTORE_PAUSE: Duration = Duration::from_millis(250);
 /// A part of the error of a region that a flashback has closed.
 const CLOSED_TEXT: &str = "closed for a flashback";
 /// The bytes of messages that may wait for one subscriber.
@@ -384,18 +383,7 @@ impl Membership<'_> {
         if self.alive.elapsed() > LEASE {
             return Err(Error::SubscriptionsLost);
         }
-        // A client may be waiting for a change, which therefore cannot be put off.
-        let is_idle = self.shared.changes.lock().is_empty();
-        let is_open = match rollback::is_restore_undisturbed(&self.shared.handle).await {
-            Ok(true) if is_idle => {
-                self.alive = Instant::now();
-                tokio::time::sleep(RESTORE_PAUSE).await;
-                return Ok(false);
-            }
-            Ok(_) => rollback::beat(&self.shared.handle).await,
-            Err(error) => Err(error),
-        };
-        match is_open {
+        match rollback::beat(&self.shared.handle).await {
             Ok(true) => Ok(true),
             Ok(false) => Err(Error::SubscriptionsLost),
             Err(error) => self.pause_after(error).await.map(|()| false),
@@ -433,7 +421,7 @@ impl Membership<'_> {
 
     /// Waits before another attempt, or returns the error if that would be useless.
     async fn pause_after(&mut self, error: Error) -> Result<(), Error> {
-        if matches!(&error, Error::Unavailable(text) if text.contains(CLOSED_TEXT)) {
+        if matches!(&error, Error::Closed(_)) || matches!(&error, Error::Unavailable(text) if text.contains(CLOSED_TEXT)) {
             self.alive = Instant::now();
         }
         if !error.is_transient() || self.alive.elapsed() > LEASE {

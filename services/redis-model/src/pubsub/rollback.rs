@@ -157,15 +157,6 @@ pub(super) async fn beat(handle: &Handle) -> Result<bool, Error> {
     Ok(is_logging)
 }
 
-/// Returns true if a restore is running, and no publisher has written since it began. Any write would fail its verification.
-pub(super) async fn is_restore_undisturbed(handle: &Handle) -> Result<bool, Error> {
-    let check = |cx: &mut Context<'_>| -> Outcome<bool> {
-        let key = cx.layout().head(SYSTEM_DB, BEATS_KEY);
-        Ok(peek(cx, LOG_KEY)?.is_none() && cx.shared().storage.is_restoring(key)?)
-    };
-    handle.database().shared().executor.call(Vec::new(), check).await
-}
-
 fn peek(cx: &mut Context<'_>, name: &'static [u8]) -> Outcome<Option<Value>> {
     cx.unchecked(SYSTEM_DB, |cx| cx.get(&Bytes::from_static(name)))
 }

@@ -189,10 +189,6 @@ impl Storage for Cluster {
         })
     }
 
-    fn is_restoring(&self, key: Bytes) -> Result<bool, Abort> {
-        self.run(async { self.clients.txn().await?.is_restoring(key).await })
-    }
-
     fn raw_scan(&self, range: KeyRange, limit: usize) -> Result<(Vec<Pair>, bool), Abort> {
         let options = ScanOptions {
             limit,
@@ -399,6 +395,7 @@ impl From<client::Error> for Abort {
             (_, Hint::Undetermined) => Error::Undetermined.into(),
             _ if error.abort_kind() == Some(AbortKind::NoTransactions) => Error::NoTransactions.into(),
             _ if error.abort_kind() == Some(AbortKind::StoreFailure) => Error::Unavailable(text()).into(),
+            _ if error.code() == AbortKind::Closed => Error::Closed(text()).into(),
             _ if error.code() == AbortKind::NoGrant => Error::Rejected(text()).into(),
             (client::Error::WriteConflict { key, .. } | client::Error::Deadlock { key, .. }, _) => {
                 Abort::Conflict(Some(key.clone()))

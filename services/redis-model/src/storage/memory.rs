@@ -71,6 +71,11 @@ impl State {
         keys.into_iter().filter_map(found).collect()
     }
 
+    fn check_open(&self) -> Result<(), Error> {
+        let closed = || Error::Closed("a restore is running".into());
+        (!self.is_restoring).then_some(()).ok_or_else(closed)
+    }
+
     fn check_read(&self, visited: u64, pairs: &[Pair]) -> Result<(), Abort> {
         let bytes: usize = pairs.iter().map(|(_, value)| value.len()).sum();
         if self.read_records_max.is_some_and(|max| visited > max) || self.read_bytes_max.is_some_and(|max| bytes > max) {
@@ -90,6 +95,7 @@ impl Storage for Memory {
             self.set_clock()?;
         }
         let mut state = self.state();
+        state.check_open()?;
         self.0.1.wait_while(&mut state, |state| !state.locked.is_disjoint(locks));
         state.locked.extend(locks.iter().cloned());
         state.clock += 1;
@@ -118,11 +124,9 @@ impl Storage for Memory {
     }
 
     fn latest(&self, keys: Vec<Bytes>) -> Result<Vec<Pair>, Abort> {
-        Ok(self.state().get(keys, u64::MAX))
-    }
-
-    fn is_restoring(&self, _key: Bytes) -> Result<bool, Abort> {
-        Ok(self.state().is_restoring)
+        let mut state = self.state();
+        state.check_open()?;
+        Ok(state.get(keys, u64::MAX))
     }
 
     fn raw_scan(&self, range: KeyRange, limit: usize) -> Result<(Vec<Pair>, bool), Abort> {

@@ -12,6 +12,7 @@ use super::requests::Requests;
 
 pub(super) fn new(base: &Base<'_>, replication: &Replication, requests: &Requests) -> Arc<Feeds> {
     let (Identity { cluster, store }, raft) = (base.identity(), &replication.raft);
+    raft.tap().follow_level(base.level.shared());
     Feeds::new(Parts {
         cluster,
         store,

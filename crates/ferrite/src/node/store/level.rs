@@ -51,6 +51,10 @@ impl LevelFollower {
         Ok(follower)
     }
 
+    pub fn shared(&self) -> SharedLevel {
+        self.level.clone()
+    }
+
     /// The route at which `ferrite ctl upgrade` checks this store.
     pub fn routes(&self) -> Router {
         let level = self.level.clone();

@@ -183,11 +183,9 @@ async fn migrate_resumes_at_its_snapshot_and_compares_with_the_current_source() 
         [Selection::client_span(None, &(..).into(), true)],
         pd.timestamp().await.unwrap(),
     );
-    assert!(
-        breaks::record(&Connections::new(&pd), &spans, Cause::Restore, now)
-            .await
-            .unwrap()
-    );
+    breaks::record(&Connections::new(&pd), &spans, Cause::Restore, now)
+        .await
+        .unwrap();
     target.must_fail(&migrate, 2, "cannot resume at its snapshot");
 
     assert!(source.advance_gc().await > held, "the safe point is released");

@@ -195,7 +195,7 @@ fn a_write_that_was_checked_against_other_fences_does_not_apply() {
     let of_application = fixture.check_put("a", 0).expect("there is no fence");
     fixture.update_breaks(Action::Fence, 10, 11);
     fixture.apply(|_| of_application);
-    assert_eq!(fixture.check_put("a", 0), Err(KvError::Fenced));
+    assert_eq!(fixture.check_put("a", 0), Err(KvError::Closed(Box::default())));
 
     let [in_time, late, very_late] = ["b", "c", "d"].map(|key| fixture.check_put(key, 10).expect("it owns the fence"));
     fixture.apply(|_| in_time);

@@ -16,7 +16,7 @@ use backup::{Error, Result, span};
 use base::Ts;
 use client::{Break, WatchError};
 use futures::{StreamExt, TryStreamExt, stream};
-use proto::ferrite_backup::{ExportRequest, Family, Gap, Piece, Replacement, Span};
+use proto::ferrite_backup::{ExportRequest, Family, Gap, Piece, RegionSpan, Replacement, Span};
 
 use super::Recorder;
 use crate::breaks::Cause;
@@ -210,6 +210,12 @@ impl Recorder<'_> {
     async fn export(&self, span: &Span, ts: Ts) -> Result<Vec<Piece>> {
         let (follower, mut pieces) = (self.session.follower, Vec::new());
         let mut request = ExportRequest {
+            // The keys of a standby or of a restore have a gap.
+            source: Some(RegionSpan {
+                reads_recovery_point: true,
+                skips_restores: true,
+                ..RegionSpan::default()
+            }),
             storage: self.track.directory.location.to_wire(),
             backup_id: name::prefix(ts),
             snapshot_ts: ts.0,

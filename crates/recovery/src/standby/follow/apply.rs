@@ -1,7 +1,7 @@
 //! [`Applier`]: writes the changes of the source's feed for one key range to the target.
 //!
-//! The changes of an unfinished restore are skipped, and its keys are copied when it has ended. A standby of all keyspaces skips
-//! nothing, so that a restore of one keyspace does not hold up the recovery points of the others.
+//! The changes of an unfinished restore are skipped, and its keys are copied when it has ended. In a standby of all
+//! keyspaces, the restore of one does not hold up the recovery points of the others. Those points name it as incomplete.
 
 use std::time::Duration;
 
@@ -86,7 +86,7 @@ impl<'a, H: Host> Applier<'a, H> {
         Ok(Applied {
             position: self.backlog.position(),
             earliest: self.earliest,
-            is_restoring: !self.restoring.is_empty(),
+            is_restoring: !self.restoring.is_empty() && !self.host.route().to.has_all_keyspaces,
             disruptions: self.disruptions,
         })
     }
@@ -157,9 +157,7 @@ impl<'a, H: Host> Applier<'a, H> {
         self.disruptions += 1;
         let range = KeyRange::new(&found.key, &found.end_key);
         if !found.has_ended {
-            if !self.host.route().to.has_all_keyspaces {
-                self.restoring.insert(&range);
-            }
+            self.restoring.insert(&range);
             return;
         }
         self.stale.insert(&range);

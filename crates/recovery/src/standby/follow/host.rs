@@ -54,7 +54,11 @@ pub(super) trait Host {
             }
             Ok::<_, Error>(())
         };
-        Box::pin(writes.copy(&source, range, notify, check, on_progress)).await
+        // The feed reports the end of a restore, after which its keys are copied.
+        for part in self.origin().without_restores(&self.route().from, range).await? {
+            Box::pin(writes.copy(&source, part, notify, &check, &on_progress)).await?;
+        }
+        Ok(())
     }
 
     /// Waits until the source's jobs and breaks show a valid state.

@@ -42,6 +42,8 @@ struct Replay<'a> {
     /// The source's own recovery point, and when it was first seen.
     source_point: (Ts, MonoTime),
     is_announced: bool,
+    /// The keyspaces that a job was writing at the last survey.
+    unsettled: Vec<u32>,
 }
 
 /// Returns once a request to stop or a switchover is fulfilled. `copied` is what the attempt has just copied.
@@ -58,6 +60,7 @@ pub(super) async fn run<'a>(session: &'a Session<'a>, writer: Writer<'a>, copied
         final_ts: None,
         source_point: (Ts(0), runtime::now()),
         is_announced: false,
+        unsettled: Vec::new(),
     };
     while !session.stop.is_reached(session.source_ts()) {
         let source_point = replay.round().await?;
@@ -108,7 +111,9 @@ impl Replay<'_> {
         let (survey, source_point) = session.wait_for(read_jobs).await?;
         self.final_ts = survey.final_ts(&session.state.borrow().id);
         // A job that was forgotten leaves no record of its end.
-        if survey.is_settled() && session.was_unsettled.take() {
+        let before = std::mem::replace(&mut self.unsettled, survey.unsettled_keyspaces());
+        let has_keyspace_settled = before.iter().any(|id| !self.unsettled.contains(id));
+        if (survey.is_settled() && session.was_unsettled.take()) || (has_keyspace_settled && source_point.is_none()) {
             self.earliest = self.earliest.max(session.route.from.pd().timestamp().await?);
         }
         let applied = self.writer.apply(source_point.unwrap_or(Ts::MAX)).await?;
@@ -147,11 +152,12 @@ impl Replay<'_> {
                     "the source is a standby that has stopped, and this one may be ahead of it".to_owned(),
                 ));
             }
+            let incomplete = session.survey().await?.incomplete_keyspaces(ts);
             if session.wait_for_snapshot().await?.ts != ts {
                 return Ok(false);
             }
             let target_ts = session.route.to.pd().timestamp().await?;
-            self.publish((ts, target_ts, Vec::new())).await?;
+            self.publish((ts, target_ts, incomplete)).await?;
         }
         Ok(true)
     }

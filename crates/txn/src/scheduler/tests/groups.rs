@@ -145,15 +145,15 @@ fn after_a_failure_that_one_batch_may_have_caused_each_runs_alone() {
     let (mut driver, [first, fenced, last]) = adds([10, 11, 12]);
     driver.hold_writes = true;
     driver.issue(20);
-    driver.fail_write(kv::Error::Fenced, false);
+    driver.fail_write(kv::Error::Closed(Box::default()), false);
     assert_eq!(driver.issue(30), 1);
     driver.release_write();
     assert_eq!(driver.issue(31), 1);
-    driver.fail_write(kv::Error::Fenced, false);
+    driver.fail_write(kv::Error::Closed(Box::default()), false);
     assert_eq!(driver.issue(32), 1);
     driver.release_write();
     assert_eq!(verdict(driver.response(first)), committed(30, &[2]));
-    assert_eq!(region_error(driver.response(fenced)).1, kv::Error::Fenced);
+    assert_eq!(region_error(driver.response(fenced)).1, kv::Error::Closed(Box::default()));
     assert_eq!(verdict(driver.response(last)), committed(32, &[3]));
     assert!(driver.scheduler.is_idle());
 }

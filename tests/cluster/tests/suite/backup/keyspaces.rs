@@ -1,9 +1,11 @@
 //! The keyspace as the unit of recovery. `chaos::recovery` combines these cases with grants and kills.
 
 use client::{KeyRange, Mutation};
-use recovery::{Connections, Selection, breaks};
+use recovery::Selection;
+use recovery::breaks::Holder;
 
 use super::follower::*;
+use super::restore_checks::close_as;
 use super::*;
 
 /// Runs a command line, and returns its last row and its diagnostics.
@@ -104,9 +106,7 @@ async fn jobs_on_other_keyspaces_cost_a_tenant_nothing() {
     ctl(&cluster, &format!("backup create --to {url}/whole"), 0);
 
     let trial = [Selection::client_span(Some(7), &KeyRange::default(), true)];
-    breaks::open(&Connections::new(shop.txn.pd()), &trial, shop.txn.timestamp().await.unwrap())
-        .await
-        .unwrap();
+    close_as(Holder::Restore, &cluster, &trial).await;
     shop.put_both("key", "new").await;
     let now = shop.txn.timestamp().await.unwrap().0;
     must_say(

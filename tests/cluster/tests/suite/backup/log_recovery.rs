@@ -2,10 +2,12 @@
 
 use base::WallTime;
 use proto::ferrite_backup::Job;
+use recovery::breaks::Holder;
 use recovery::{Connections, Selection, breaks, lease};
 
 use super::follower::*;
 use super::point_in_time::restore;
+use super::restore_checks::close_as;
 use super::*;
 
 /// Returns the job of the only running follower.
@@ -53,10 +55,10 @@ async fn no_time_inside_a_restore_or_before_a_recovery_is_offered() {
     must_catch_up(CONTINUOUS_BACKUP, &clients, &clients).await;
     write(&clients, "m1", "old").await;
 
-    let owner = now().await;
-    assert!(breaks::open(&connections, &spans, owner).await.unwrap());
+    let (owner, restorer) = close_as(Holder::Restore, &source, &spans).await;
     let opened = now().await;
-    clients.commit(&[("m1", Some("half")), ("z", Some("other"))]).await;
+    restorer.commit(&[("m1", Some("half"))]).await;
+    clients.commit(&[("z", Some("other"))]).await;
     let inside = now().await.0.to_string();
     assert_eq!(stop(follower), Some(1));
     // The next follower learns of the restore again.
@@ -69,7 +71,7 @@ async fn no_time_inside_a_restore_or_before_a_recovery_is_offered() {
     must_fail(&target, &restore(&url, "latest", &[]), 0, "inside an unfinished restore");
     must_succeed(&target, &restore(&url, &inside, &["--prefix", "z"]));
     assert_eq!(restored.txn_pairs().await, pairs(&[("m1", "old"), ("z", "other")]));
-    breaks::end(&connections, &spans, owner).await.unwrap();
+    breaks::reopen(&connections, &spans, Holder::Restore, owner).await.unwrap();
     write(&clients, "m2", "new").await;
 
     must_stop(follower);

@@ -2,13 +2,24 @@
 
 use client::KeyRange;
 use proto::ferrite_backup::Span;
-use recovery::{Connections, Selection, breaks};
+use recovery::breaks::{self, Holder};
+use recovery::{Connections, Selection};
 
 use super::*;
 
 /// The transactional and the raw keys with a prefix, in API v1.
 pub fn spans(prefix: &str) -> [Span; 2] {
     [true, false].map(|is_txn| Selection::client_span(None, &KeyRange::prefix(bytes(prefix)), is_txn))
+}
+
+/// Closes `spans` as a job would, and returns their owner, with clients that have its token.
+pub async fn close_as(holder: Holder, cluster: &Cluster, spans: &[Span]) -> (Ts, Clients) {
+    let clients = Clients::of(cluster).await;
+    let (connections, owner) = (Connections::new(clients.txn.pd()), clients.now().await);
+    let token = breaks::close(&connections, spans, holder, "", owner).await.unwrap();
+    clients.txn.set_fence_token(token);
+    clients.raw.set_fence_token(token);
+    (owner, clients)
 }
 
 pub async fn has_open_restore(clients: &Clients) -> bool {
@@ -78,7 +89,6 @@ async fn a_restore_counts_the_live_pairs_before_it_deletes() {
 async fn jobs_respect_the_restores_and_fences_that_have_lost_their_records() {
     let (cluster, backups) = (Cluster::one(&[]), Backups::new());
     let (clients, full, other) = (Clients::of(&cluster).await, backups.at("full"), backups.at("other"));
-    let connections = Connections::new(clients.txn.pd());
     clients.split("m").await;
     clients.put_both("a", "old").await;
     must_succeed(&cluster, &["backup", "create", "--to", &full]);
@@ -90,11 +100,10 @@ async fn jobs_respect_the_restores_and_fences_that_have_lost_their_records() {
         ["job", "forget", "--lost", "--yes"],
     );
 
-    assert!(breaks::fence(&connections, &spans("x"), clients.now().await).await.unwrap());
+    close_as(Holder::Standby, &cluster, &spans("x")).await;
     for command in [restore, create, flashback] {
         must_fail(&cluster, &command, 2, "belong to a standby");
     }
-    clients.must_both_be(&[("a", "new")]).await;
     must_fail(&cluster, &forget[..3], 2, "--yes");
     must_fail(
         &cluster,
@@ -103,10 +112,11 @@ async fn jobs_respect_the_restores_and_fences_that_have_lost_their_records() {
         "no restore or standby",
     );
     assert_eq!(column(&cluster, &forget, "kind"), ["standby", "standby"]);
+    clients.must_both_be(&[("a", "new")]).await;
     clients.put_both("x", "written").await;
 
     // A restore takes over the part that it covers, and the rest is forgotten.
-    assert!(breaks::open(&connections, &spans(""), clients.now().await).await.unwrap());
+    close_as(Holder::Restore, &cluster, &spans("")).await;
     for command in [create, flashback] {
         must_fail(&cluster, &command, 2, "is unfinished");
     }

@@ -1,9 +1,9 @@
 //! The snapshot of a backup: after a break in history, and on a standby.
 
-use recovery::{Connections, breaks};
+use recovery::breaks::Holder;
 
 use super::follower::{STANDBY, follow_source, forget, must_catch_up, must_stop};
-use super::restore_checks::spans;
+use super::restore_checks::{close_as, spans};
 use super::s3::{Fault, REGIONS, S3, SECRET, loaded_cluster};
 use super::*;
 
@@ -39,7 +39,6 @@ async fn a_backup_reads_each_standby_at_its_recovery_point() {
     let (source, target, backups) = (Cluster::one(&[]), Cluster::one(&[]), Backups::new());
     let (primary, standby) = (Clients::of(&source).await, Clients::of(&target).await);
     let [all, one, next] = ["all", "one", "next"].map(|name| backups.at(name));
-    let connections = Connections::new(standby.txn.pd());
     let follow = async |prefix: &str, value: &str| {
         primary.commit(&[(prefix, Some(value))]).await;
         let follower = follow_source(&target, &source, &["--txn", "--prefix", prefix]);
@@ -48,10 +47,8 @@ async fn a_backup_reads_each_standby_at_its_recovery_point() {
     };
     // This leaves what a follower does that is killed in the middle of a transaction.
     let tear = async |prefix: &str| {
-        let owner = standby.now().await;
-        breaks::unfence(&connections, &spans(prefix), owner).await.unwrap();
-        standby.commit(&[(prefix, Some("half"))]).await;
-        breaks::fence(&connections, &spans(prefix)[..1], owner).await.unwrap();
+        let (_, follower) = close_as(Holder::Standby, &target, &spans(prefix)[..1]).await;
+        follower.commit(&[(prefix, Some("half"))]).await;
     };
     let restored = async |url: &str| {
         must_succeed(&source, &["restore", "--from", url, "--into-prefix", "x/", "--yes"]);

@@ -3,6 +3,7 @@
 mod chains;
 mod fences;
 mod history;
+mod reads;
 
 use client::KeyRange;
 use proto::ferrite_backup::{Family, Span};
@@ -31,13 +32,12 @@ async fn must_both_catch_up(standby: &Clients, primary: &Clients) {
     .await;
 }
 
-/// Expects an export to succeed with a warning.
 #[track_caller]
-fn export_must_warn(cluster: &Cluster, args: &[&str], warning: &str) {
-    must_fail(cluster, &[&["export"], args].concat(), 0, warning);
+fn export_must_fail(cluster: &Cluster, args: &[&str], error: &str) {
+    must_fail(cluster, &[&["export"], args].concat(), 2, error);
 }
 
-/// Returns clients that write with the tokens of the cluster's latest followers.
+/// Returns clients that read and write with the tokens of the cluster's latest followers.
 async fn as_follower(target: &Cluster) -> Clients {
     let clients = Clients::of(target).await;
     let history = breaks::list(&Connections::new(clients.txn.pd()), &all_keys()).await.unwrap();
@@ -72,7 +72,7 @@ async fn a_standby_follows_a_flashback_and_a_restore_and_is_promoted_once() {
         .await;
     must_succeed(&source, &["flashback", "--prefix", "a", "--to-time", &copied, "--yes"]);
     must_catch_up(STANDBY, &standby, &primary).await;
-    assert_eq!(standby.txn_pairs().await, primary.txn_pairs().await);
+    assert_eq!(as_follower(&target).await.txn_pairs().await, primary.txn_pairs().await);
     must_report(&target, "job_running", STANDBY).await;
     must_fail(&target, &migrate(&from, &["--txn", "--follow"]), 2, "is running");
     must_fail(&target, &["promote", "--yes"], 2, "still following");
@@ -147,8 +147,10 @@ async fn a_raw_standby_keeps_ttls_and_copies_again_after_the_source_has_collecte
     primary.raw.batch_put([("c", "2"), ("d", "2"), ("e", "2")]).await.unwrap();
     primary.raw.delete("d").await.unwrap();
     must_stop(follower);
-    assert_eq!(standby.raw_pairs().await, pairs(&[("a", "2"), ("c", "2"), ("e", "2")]));
-    assert!(matches!(standby.raw.ttl("a").await.unwrap(), Some(client::Ttl::Left(_))));
+    let inspector = Clients::of_keyspace(&target, "DEFAULT").await;
+    inspector.raw.read_recovery_points();
+    assert_eq!(inspector.raw_pairs().await, pairs(&[("a", "2"), ("c", "2"), ("e", "2")]));
+    assert!(matches!(inspector.raw.ttl("a").await.unwrap(), Some(client::Ttl::Left(_))));
     must_report(&target, "job_lagging", "has stopped").await;
 
     primary.raw.delete("c").await.unwrap();

@@ -30,7 +30,7 @@ async fn a_chain_passes_on_only_recovery_points_and_cannot_be_closed() {
     // As if the first follower had been killed in the middle of a transaction.
     must_stop(of_first);
     as_follower(&second).await.commit(&[("a", Some("half"))]).await;
-    export_must_warn(&second, &["--txn"], "part of a transaction");
+    export_must_fail(&second, &["--txn"], "pass --stale");
     must_stop(of_second);
     must_succeed(&third, &["promote", "--yes"]);
     assert_eq!(last.txn_pairs().await, pairs(&[("a", "new"), ("b", "new")]));

@@ -1,4 +1,4 @@
-//! The write fence of a standby, from the follower's start to the promotion.
+//! The closed keys of a standby, from the follower's start to the promotion.
 
 use client::AbortKind;
 
@@ -65,7 +65,7 @@ async fn a_fence_without_a_job_is_taken_over_or_lifted_only_on_request() {
         assert!(lease::forget(&connections, &job).await.unwrap());
     }
     must_fail(&target, &migrate(&from, &["--txn", "--follow"]), 2, "overwrite or delete");
-    export_must_warn(&target, &["--txn"], "--as-is");
+    export_must_fail(&target, &["--txn"], "--as-is");
     must_fail(&target, &["promote", "--yes"], 2, "--as-is");
     must_fail(&target, &["promote", "--as-is"], 2, "pass --yes");
     assert_eq!(rejections(&standby, "b").await, [None, Some(AbortKind::Fenced)]);

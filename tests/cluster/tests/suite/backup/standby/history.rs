@@ -5,11 +5,12 @@ use proto::ferrite_backup::{Job, StandbyCheckpoint};
 use proto::pdpb::pd_client::PdClient;
 use proto::pdpb::pd_server::{Pd, PdServer};
 use proto::pdpb::{GetMembersRequest, GetMembersResponse, PutStoreRequest};
-use recovery::breaks::Cause;
+use recovery::breaks::{Cause, Holder};
 use rustix::process::{Pid, Signal};
 use tonic::transport::server::TcpIncoming;
 use tonic::{Request, Response, Status};
 
+use super::super::restore_checks::close_as;
 use super::*;
 
 /// An endpoint that names the members of a cluster as TiKV's PD would. Clients then take that cluster for TiKV.
@@ -52,26 +53,27 @@ async fn nothing_copies_an_unfinished_restore_whether_or_not_it_records_a_break(
     for (has_break, old, new) in [(true, "old", "first"), (false, "first", "second")] {
         let restore = Lease::hold(&connections, "restore", String::new(), spans.to_vec(), async |lease| {
             lease.begin().await?;
-            let began = primary.txn.timestamp().await?;
-            if has_break {
-                assert!(breaks::open(&connections, &spans, began).await?);
-            }
-            primary.raw.delete_range("a".."b").await?;
-            primary.commit(&[("a", None)]).await;
+            let (began, restorer) = if has_break {
+                close_as(Holder::Restore, &source, &spans).await
+            } else {
+                (primary.now().await, Clients::of(&source).await)
+            };
+            restorer.raw.delete_range("a".."b").await?;
+            restorer.commit(&[("a", None)]).await;
             let deleted = primary.txn.timestamp().await?;
-            export_must_warn(&source, &["--txn"], "is unfinished");
-            export_must_warn(&source, &[], "is unfinished");
+            export_must_fail(&source, &["--txn"], "is unfinished");
+            export_must_fail(&source, &[], "is unfinished");
             // The second wait outlasts the confirmation of a point.
             must_read_feed(&standby, &primary).await;
             let jobs = must_read_feed(&standby, &primary).await;
             assert!(jobs.iter().all(|job| Ts(job.recoverable_ts) < deleted), "{jobs:?}");
-            assert_eq!(standby.raw_pairs().await, pairs(&[("a", old)]));
-            primary.put_both("a", new).await;
-            breaks::end(&connections, &spans, began).await
+            assert_eq!(as_follower(&target).await.raw_pairs().await, pairs(&[("a", old)]));
+            restorer.put_both("a", new).await;
+            breaks::reopen(&connections, &spans, Holder::Restore, began).await
         });
         restore.await.unwrap();
         must_both_catch_up(&standby, &primary).await;
-        standby.must_both_be(&[("a", new)]).await;
+        as_follower(&target).await.must_both_be(&[("a", new)]).await;
     }
 }
 
@@ -87,23 +89,21 @@ async fn an_unsafe_recovery_of_either_cluster_is_repaired_by_copying() {
     let diverge_and_recover = async |recovered: &Clients| {
         as_follower(&target).await.put_both("a", "lost").await;
         let (connections, now) = (Connections::new(recovered.txn.pd()), recovered.txn.timestamp().await.unwrap());
-        assert!(
-            breaks::record(&connections, &all_keys(), Cause::UnsafeRecovery, now)
-                .await
-                .unwrap()
-        );
+        breaks::record(&connections, &all_keys(), Cause::UnsafeRecovery, now)
+            .await
+            .unwrap();
     };
     diverge_and_recover(&primary).await;
     must_both_catch_up(&standby, &primary).await;
-    standby.must_both_be(&[("a", "1")]).await;
+    as_follower(&target).await.must_both_be(&[("a", "1")]).await;
     for follower in followers {
         must_stop(follower);
     }
 
     diverge_and_recover(&standby).await;
     must_fail(&target, &["promote", "--yes"], 2, "an unsafe recovery");
-    export_must_warn(&target, &["--txn"], "an unsafe recovery");
-    export_must_warn(&target, &[], "an unsafe recovery");
+    export_must_fail(&target, &["--txn"], "an unsafe recovery");
+    export_must_fail(&target, &[], "an unsafe recovery");
     let followers = follow_both(&target, &source);
     must_both_catch_up(&standby, &primary).await;
     for follower in followers {

@@ -1,0 +1,89 @@
+//! What a standby and a fenced cluster let their clients read.
+
+use client::ErrorCode;
+use recovery::breaks::Holder;
+
+use super::super::restore_checks::close_as;
+use super::*;
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn a_standby_and_a_fenced_cluster_serve_only_their_recovery_points() {
+    let (source, target) = (Cluster::one_short(&[]), Cluster::one_short(&[]));
+    let (primary, standby) = (Clients::of(&source).await, Clients::of(&target).await);
+    let from = source.endpoints().join(",");
+    primary.put_both("a", "whole").await;
+    let followers = follow_both(&target, &source);
+    must_both_catch_up(&standby, &primary).await;
+    for follower in followers {
+        must_stop(follower);
+    }
+    as_follower(&target).await.commit(&[("a", Some("half"))]).await;
+
+    let error = standby.txn.snapshot(standby.now().await).get("a").await.unwrap_err();
+    assert_eq!(error.code(), ErrorCode::Fenced, "{error}");
+    let point = standby.txn.recovery_point(..).await.unwrap();
+    assert_eq!(point.get("a").await.unwrap(), Some(bytes("whole")));
+    assert!(point.stale_time_ms().is_some());
+    assert_eq!(primary.txn.recovery_point(..).await.unwrap().stale_time_ms(), None);
+    must_fail(&target, &["scan", "--txn"], 2, "belong to a standby");
+    assert_eq!(must_succeed(&target, &["get", "a", "--txn", "--stale"])["value"], "whole");
+    must_fail(&target, &["get", "a", "--stale"], 2, "have no snapshot");
+    let exported = run(&target, &["data", "export", "--txn", "--stale"], 0).stdout;
+    assert!(String::from_utf8(exported).unwrap().contains("whole"));
+
+    as_follower(&target).await.commit(&[("a", Some("whole"))]).await;
+    let _followers = follow_both(&target, &source);
+    must_both_catch_up(&standby, &primary).await;
+    run(&target, &["standby", "switch-over", "--from", &from, "--yes"], 0);
+    standby.put_both("a", "new").await;
+    for kind in [&["--txn"][..], &[]] {
+        must_fail(&source, &[&["get", "a"], kind].concat(), 2, "a switchover has fenced");
+        assert_eq!(
+            must_succeed(&source, &[&["get", "a", "--stale"], kind].concat())["value"],
+            "whole"
+        );
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[ignore = "slow: a backup scenario on real clusters"]
+async fn a_keyspace_that_its_source_is_restoring_stays_incomplete_in_a_standby() {
+    let v2 = ["--api-version", "v2"];
+    let (source, target, backups) = (Cluster::one_short(&v2), Cluster::one_short(&v2), Backups::new());
+    let mut ids = Vec::new();
+    for name in ["shop", "blog"] {
+        must_succeed(&source, &["keyspace", "create", name]);
+        let clients = Clients::of_keyspace(&source, name).await;
+        clients.put_both("a", "old").await;
+        ids.push(clients.txn.pd().keyspace_id(name).await.unwrap());
+    }
+    let primary = Clients::of_keyspace(&source, "blog").await;
+    let (connections, spans) = (Connections::new(primary.txn.pd()), backup::span::of_keyspace(ids[0]));
+    let interrupted = Lease::hold(&connections, "restore", String::new(), spans.to_vec(), async |lease| {
+        lease.begin().await?;
+        close_as(Holder::Restore, &source, &spans).await;
+        Err::<(), _>(backup::Error::LeaseLost)
+    });
+    interrupted.await.unwrap_err();
+
+    let follower = Background::ctl(&target, &["standby", "follow", "--from", &source.endpoints().join(",")]);
+    let standby = Clients::of_keyspace(&target, "DEFAULT").await;
+    must_both_catch_up(&standby, &primary).await;
+    let get = |keyspace| ["get", "a", "--txn", "--stale", "--keyspace", keyspace];
+    assert_eq!(must_succeed(&target, &get("blog"))["value"], "old");
+    must_fail(&target, &get("shop"), 2, "only a part of keyspace");
+    let create = ["backup", "create", "--to", &backups.at("standby")];
+    must_fail(
+        &target,
+        &[&create[..], &["--keyspace", "shop"]].concat(),
+        2,
+        "only a part of keyspace",
+    );
+    must_fail(&target, &create, 1, "cannot restore keyspace `shop`");
+
+    drop(follower);
+    drop(source);
+    run(&target, &["standby", "promote", "--force", "--yes"], 0);
+    assert_eq!(must_succeed(&target, &get("blog"))["value"], "old");
+    must_fail(&target, &get("shop"), 2, "only partly restored");
+}
