@@ -4,7 +4,6 @@
 const LAYERS: [&[&str]; 9] = [
     &[
         "cluster",
-        "crew",
         "follower",
         "gc_hold",
         "injected_bugs",
@@ -16,7 +15,7 @@ const LAYERS: [&[&str]; 9] = [
         "Outcome",
     ],
     &["access", "export", "kind", "layout", "lease", "metadata", "site"],
-    &["failures", "forget", "owner", "rules"],
+    &["crew", "failures", "forget", "owner", "rules"],
     &["create", "flashback", "restore"],
     &["follow", "scheduled"],
     &["schedules"],

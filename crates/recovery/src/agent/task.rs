@@ -12,7 +12,7 @@ use proto::jobs::CONTINUOUS_BACKUP;
 use super::{Error, Notice, Result, Worker, destination_place};
 use crate::crew::Crew;
 use crate::failures::{INCOMPLETE, sanitize};
-use crate::follow::divided::{Division, Helper};
+use crate::follow::divided::{self, Division};
 use crate::scheduled::{Archive, selection};
 use crate::schedules::Link;
 use crate::{Cluster, Feeds, FollowOptions, Follower, forget, lease, standby, transfer};
@@ -63,13 +63,18 @@ impl<'a> Task<'a> {
     /// Returns the report of a run that has not failed. A follower runs until it is stopped, or until a switchover.
     pub async fn perform(&self) -> Result<Report> {
         let kind = TaskKind::try_from(self.run.kind).map_err(|_| Error::UnknownTask(self.run.kind))?;
+        if kind == TaskKind::Helper {
+            tokio::select! {
+                biased;
+                () = self.worker.stop.requested() => {}
+                outcome = Box::pin(self.help()) => outcome?,
+            }
+            return Ok(Report::new(self.run.id, Outcome::Stopped));
+        }
         if self.spec.is_standby {
             return Box::pin(self.follow_source()).await;
         }
         let (location, cluster) = (self.location()?, self.worker.site.connect().await?);
-        if kind == TaskKind::Helper {
-            return Box::pin(self.help_log(&cluster, location)).await;
-        }
         let archive = Archive::open(&cluster, location.clone(), &self.spec).await?;
         if kind == TaskKind::Log {
             return tokio::select! {
@@ -158,7 +163,10 @@ impl<'a> Task<'a> {
             report: &|_| {},
         };
         while self.wait_while_standby(cluster, &follower.options.to).await? {
-            let division = Division::new(&self.schedule, &self.crew);
+            let division = Division {
+                schedule: &self.schedule,
+                crew: &self.crew,
+            };
             match Box::pin(follower.run_with(Some(&division))).await {
                 Ok(_) => break,
                 Err(backup::Error::Standby) if self.is_log_suspended(cluster).await? => {}
@@ -168,17 +176,21 @@ impl<'a> Task<'a> {
         Ok(Report::new(self.run.id, Outcome::Stopped))
     }
 
-    async fn help_log(&self, cluster: &Cluster, to: Location) -> Result<Report> {
-        let helper = Helper {
-            cluster,
-            feeds: &self.feeds(cluster).await?,
-            schedule: &self.schedule,
-            to,
-            id: self.run.id,
-            stop: self.worker.stop,
-        };
-        helper.run().await?;
-        Ok(Report::new(self.run.id, Outcome::Stopped))
+    /// Takes a share of the schedule's log or standby, until that fails.
+    async fn help(&self) -> Result<()> {
+        let Worker { site, places, .. } = *self.worker;
+        if self.spec.is_standby {
+            let helper = standby::Helper {
+                source: &places.source(&self.spec.place)?,
+                target: site,
+                id: self.run.id,
+                notify: &|notice| self.on_standby_notice(notice),
+            };
+            return Ok(Box::pin(helper.run()).await?);
+        }
+        let (to, cluster) = (self.location()?, site.connect().await?);
+        let feeds = self.feeds(&cluster).await?;
+        Ok(Box::pin(divided::help(&cluster, &feeds, &self.schedule, to, self.run.id)).await?)
     }
 
     async fn feeds(&self, cluster: &Cluster) -> Result<Feeds> {
@@ -192,7 +204,7 @@ impl<'a> Task<'a> {
         let mut is_announced = false;
         while self.is_log_suspended(cluster).await? {
             if !std::mem::replace(&mut is_announced, true) {
-                self.crew.request(0);
+                self.crew.dismiss();
                 (self.worker.notify)(Notice::LogSuspended);
             }
             // The log will copy the keys again, so its stopped job must neither hold back GC nor count as lag.
@@ -217,31 +229,19 @@ impl<'a> Task<'a> {
         Ok(lease::roles(cluster).await?.suspends_log(self.spec.keyspace_id))
     }
 
-    async fn follow_source(&self) -> Result<Report> {
-        let Worker { site, stop, notify, .. } = *self.worker;
-        let source = &self.worker.places.source(&self.spec.place)?;
-        let notify = &|notice: transfer::Notice| {
-            if !notice.is_progress() {
-                notify(Notice::Standby(notice));
-            }
-        };
-        if self.kind() == TaskKind::Helper {
-            let helper = standby::Helper {
-                source,
-                target: site,
-                id: self.run.id,
-                stop,
-                notify,
-            };
-            helper.run().await?;
-            return Ok(Report::new(self.run.id, Outcome::Stopped));
+    fn on_standby_notice(&self, notice: transfer::Notice) {
+        if !notice.is_progress() {
+            (self.worker.notify)(Notice::Standby(notice));
         }
+    }
+
+    async fn follow_source(&self) -> Result<Report> {
         let follower = standby::Follower {
-            source,
-            target: site,
+            source: &self.worker.places.source(&self.spec.place)?,
+            target: self.worker.site,
             options: &standby::FollowOptions::default(),
-            stop,
-            notify,
+            stop: self.worker.stop,
+            notify: &|notice| self.on_standby_notice(notice),
         };
         let results = follower.run_divided(&self.crew).await?;
         if !results.iter().all(|stopped| stopped.is_caught_up) {

@@ -74,22 +74,8 @@ impl Cuts {
 
     /// Returns adjacent ranges that make up the whole one.
     pub fn slices(&self) -> Vec<KeyRange> {
-        self.divide(self.keys.len() + 1, usize::MAX)
-    }
-
-    /// Like [`Cuts::slices`], for at most `count` ranges. Their inner bounds are shortened to `key_bytes_max`.
-    pub fn divide(&self, count: usize, key_bytes_max: usize) -> Vec<KeyRange> {
-        let slices = self.keys.len() + 1;
-        let (count, mut start, mut ranges) = (count.min(slices), self.range.start.clone(), Vec::new());
-        for key in (1..count).map(|part| &self.keys[part * slices / count - 1]) {
-            let end = key.slice(..key.len().min(key_bytes_max));
-            if start < end {
-                ranges.push(KeyRange::new(&start, &end));
-                start = end;
-            }
-        }
-        ranges.push(KeyRange::new(&start, &self.range.end));
-        ranges
+        let bounds = Vec::from_iter([&self.range.start].into_iter().chain(&self.keys).chain([&self.range.end]));
+        bounds.array_windows().map(|[start, end]| KeyRange::new(start, end)).collect()
     }
 
     fn push(&mut self, key: &[u8]) {
@@ -134,21 +120,26 @@ mod tests {
             (1..regions).for_each(|region| cuts.push(&region.to_be_bytes().repeat(key_bytes / 4)));
             assert_eq!(cuts.regions(), u64::from(regions));
             assert!(cuts.keys.len() <= 4096 && cuts.keys.len() * key_bytes <= BYTES_MAX);
-            let parts = cuts.divide(4, 4);
-            assert!(parts.len() == 4 && parts[0].start.is_empty() && parts[3].end.is_empty());
-            for (pair, quarters) in parts.windows(2).zip(1..) {
-                assert_eq!(pair[0].end, pair[1].start);
-                let region = u32::from_be_bytes(pair[0].end[..].try_into().unwrap());
-                assert!(region.abs_diff(regions / 4 * quarters) < regions / 50, "{region}");
+            let slices = cuts.slices();
+            assert!(slices[0].start.is_empty() && slices[slices.len() - 1].end.is_empty());
+            for ([slice, next], count) in slices.array_windows().zip(1..) {
+                assert_eq!(slice.end, next.start);
+                let region = u32::from_be_bytes(slice.end[..4].try_into().unwrap());
+                assert!(
+                    region.abs_diff(regions * count / slices.len() as u32) < regions / 50,
+                    "{region}"
+                );
             }
         }
     }
 
     #[test]
-    fn no_part_is_empty() {
+    fn no_slice_is_empty() {
         let mut cuts = Cuts::new(("a".."z").into());
         ["a1", "b1", "b1", "b2"].iter().for_each(|key| cuts.push(key.as_bytes()));
-        assert_eq!(cuts.slices().len(), 4);
-        assert_eq!(cuts.divide(9, 1), ["a".."b", "b".."z"].map(KeyRange::from));
+        assert_eq!(
+            cuts.slices(),
+            ["a".."a1", "a1".."b1", "b1".."b2", "b2".."z"].map(KeyRange::from)
+        );
     }
 }

@@ -3,10 +3,11 @@
 use backup::{Error, Result};
 use base::Ts;
 use client::Break;
-use proto::ferrite_backup::{LogEvent, LogRound};
+use proto::ferrite_backup::LogEvent;
 
 use super::Recorder;
 use crate::breaks::Cause;
+use crate::crew::Round;
 use crate::follow::feeds;
 
 impl Recorder<'_> {
@@ -19,18 +20,18 @@ impl Recorder<'_> {
         while !self.session.is_done() && coordinator.plan(self.checkpoint).await? {
             self.watch = None;
             self.session.lease.check().await?;
-            let round = LogRound {
+            let mut round = Round {
                 after_ts: self.checkpoint.0,
                 segment_from_ts: self.position.get().written.0,
                 segment_id: self.id.clone(),
                 first_file: self.segment.changes.len() as u32,
-                ..LogRound::default()
+                ..Round::default()
             };
-            match coordinator.run(round).await? {
-                Some(recorded) => {
-                    self.segment.changes.extend(recorded.files);
-                    self.on_events(recorded.events).await?;
-                    self.on_checkpoint(recorded.until).await?;
+            match coordinator.run(&mut round).await? {
+                Some((files, events)) => {
+                    self.segment.changes.extend(files);
+                    self.on_events(events).await?;
+                    self.on_checkpoint(Ts(round.until_ts)).await?;
                     self.try_end_segment().await?;
                 }
                 None if self.segment.changes.is_empty() => self.id = self.owner.branch().segment_id(),

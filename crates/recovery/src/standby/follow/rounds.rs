@@ -1,182 +1,244 @@
-//! [`Rounds`]: leads the parts of a divided standby from one recovery point to the next.
+//! Divides a standby among a [crew](crate::crew), and leads its parts from one recovery point to the next.
 //!
-//! A recovery point is one timestamp of the target for all keys, so the parts advance in rounds. Each applies the changes up to the
-//! round's goal, and then waits. The follower takes the target's timestamp while all are waiting.
-//!
-//! ```text
-//! follower   goal 20               point (20, 120), goal 30
-//! part a..m     |-- applies --| waits  |-- applies ------|
-//! part m..z     |-- applies -----------|-- applies --| waits
-//! ```
-//!
-//! The feeds keep reading while their parts wait. The follower runs the first part itself.
+//! A recovery point is one timestamp of the target for all keys. The follower takes it between two rounds, while no part writes.
+//! Any change of the shares starts a new attempt with a new owner of the fence, so the stores reject a paused helper.
 
+use std::convert::Infallible;
 use std::time::Duration;
 
-use base::{Ts, runtime};
+use base::{Timings, Ts, runtime};
 use client::KeyRange;
-use proto::ferrite_backup::{StandbyGoal, StandbyPart, StandbyReport};
+use prost::Message;
+use proto::ferrite_backup::{Span, StandbyPart, StandbyReport};
 
 use super::apply::Applied;
-use super::board::{Board, KEY_BYTES_MAX, POLL_INTERVAL};
 use super::host::Host;
 use super::part::Part;
 use super::{CopyPlan, Session, replay};
+use crate::crew::{Assignment, Board, Coordinator, Load, Member, Posted, Round, shorten_key};
 use crate::follower::PROGRESS_INTERVAL;
-use crate::injected_bugs::{self, Bug};
+use crate::standby::Route;
+use crate::standby::fence::Fence;
 use crate::standby::uncopied::to_wire;
-use crate::transfer::{Error, Notice, Result};
+use crate::transfer::cuts::Cuts;
+use crate::transfer::{Client, Error, Notice, Result};
 
-/// A backlog is applied in rounds of about this duration, because only a finished round is stored as progress.
-const ROUND: Duration = Duration::from_secs(60);
-/// More than an idle round ever takes. Otherwise the goals would never reach the present.
-const STEP_MS_MIN: u64 = 60_000;
+/// A round takes about twice this longer than its work.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+const PROCESSES_MAX: u64 = 32;
+/// One process is enough for this many regions of one kind of data, or about 50 GB. Tests divide any two.
+const REGIONS_PER_PROCESS: u64 = 512;
+const PACE_INTERVAL: Duration = Duration::from_secs(300);
+/// A count lists all regions of the source, so the pause after it is this multiple of its duration, up to the following limit.
+const COUNT_PAUSE_FACTOR: u32 = 100;
+const COUNT_PAUSE_MAX: Duration = Duration::from_secs(3600);
 
+/// The rounds of one attempt.
 pub(super) struct Rounds<'a> {
     session: &'a Session<'a>,
-    own: &'a Part<'a>,
-    helpers: &'a [u64],
-    fence_owner: u64,
+    coordinator: &'a Coordinator<'a>,
+    shares: &'a [Assignment],
+    own: Member<&'a Part<'a>>,
     applied: Applied,
     goal: Ts,
-    /// The span of the source's time that the next round covers at most.
-    step_ms: u64,
 }
 
-/// Divides the keys between this process and `helpers`, and then copies and follows them.
-pub(super) async fn run(session: &Session<'_>, helpers: &[u64], plan: Option<CopyPlan>) -> Result<()> {
-    let (route, position) = (session.route, session.applied_ts());
-    let cuts = session.cuts.borrow().clone().expect("helpers are chosen after a count");
-    let (ranges, fence_owner) = (cuts.divide(helpers.len() + 1, KEY_BYTES_MAX), route.to.fence_token().0);
-    assert!(fence_owner > 0, "only the fence can stop a helper");
-    let spec = |range: &KeyRange| {
-        let uncopied = plan.iter().flat_map(|plan| &plan.ranges);
-        StandbyPart {
-            fence_owner,
-            source_cluster_id: route.from.pd().cluster_id(),
-            range: Some(to_wire(range.clone())),
-            keeps_ttl: session.keeps_ttl(),
-            applied_ts: position.0,
-            uncopied: uncopied.filter_map(|left| left.intersection(range)).map(to_wire).collect(),
-            copy_ts: plan.as_ref().map_or(0, |plan| plan.snapshot.ts.0),
-        }
-    };
+/// The bounds of its shares are user keys.
+pub(super) fn board(route: &Route) -> Board<'_> {
+    let KeyRange { start, end } = route.range.clone();
+    Board {
+        cluster: &route.to.connections,
+        prefix: format!("/ferrite/standby/{}/", if route.to.is_txn() { "txn" } else { "raw" }),
+        span: Span {
+            start,
+            end,
+            ..route.span.clone()
+        },
+        poll_interval: POLL_INTERVAL,
+    }
+}
+
+/// Copies and follows all keys, with one process for each of the `shares`.
+pub(super) async fn run(session: &Session<'_>, shares: &[Assignment], plan: Option<CopyPlan>) -> Result<()> {
     session.update(|state| state.is_divided = true);
     session.lease.save().await?;
-    for (helper, range) in helpers.iter().zip(&ranges[1..]) {
-        Board(&route.to).assign(*helper, &spec(range)).await?;
-    }
-    let (is_txn, parts) = (route.to.is_txn(), ranges.len());
+    let (is_txn, parts, position) = (session.route.to.is_txn(), shares.len(), session.applied_ts());
     session.notify(Notice::Divided { is_txn, parts });
     runtime::reach("divided standby");
-
-    let own = Part::new(route, session.origin, spec(&ranges[0]), session.group.notify);
-    let rounds = Rounds {
+    let part = Part::new(session.route, session.group.notify);
+    let mut rounds = Rounds {
         session,
-        own: &own,
-        helpers: &helpers[..parts - 1],
-        fence_owner,
+        coordinator: session.coordinator().expect("only a coordinator has shares"),
+        shares,
+        own: Member::new(&part),
         applied: Applied {
             position,
             ..Applied::default()
         },
         goal: position,
-        step_ms: STEP_MS_MIN,
     };
-    let lead = async {
-        rounds.wait_for_copy(&ranges).await?;
-        session.set_phase("follow");
-        replay::run(session, replay::Writer::Divided(rounds), plan).await
-    };
-    tokio::select! {
-        biased;
-        outcome = Box::pin(lead) => outcome,
-        failed = Box::pin(own.run()) => failed.map(|never| match never {}),
+    if let Some(plan) = &plan {
+        Box::pin(rounds.run(position, Some(plan))).await?;
     }
+    session.set_phase("follow");
+    Box::pin(replay::run(session, replay::Writer::Divided(rounds), plan)).await
 }
 
 impl Rounds<'_> {
     pub async fn choose_goal(&mut self) -> Result<()> {
         let now = self.session.route.from.pd().timestamp().await?;
-        let backlog_ms = now.physical_ms().saturating_sub(self.applied.position.physical_ms());
-        self.goal = if backlog_ms > self.step_ms {
-            Ts::compose(self.applied.position.physical_ms() + self.step_ms, 0)
-        } else {
-            now
-        };
+        self.goal = self.coordinator.goal(self.applied.position, now);
         Ok(())
     }
 
     /// Returns when all parts have reached the goal, or `limit` if that is earlier.
     pub async fn apply(&mut self, limit: Ts) -> Result<Applied> {
-        let (goal, started) = (self.goal.min(limit), runtime::now());
-        if goal <= self.applied.position {
-            runtime::sleep(PROGRESS_INTERVAL).await;
-            return Ok(self.applied);
+        match self.goal.min(limit) {
+            goal if goal > self.applied.position => Box::pin(self.run(goal, None)).await?,
+            _ => runtime::sleep(PROGRESS_INTERVAL).await,
         }
-        let covered_ms = goal.physical_ms() - self.applied.position.physical_ms();
-        self.applied = self.wait_for(goal, |reports| combine(reports, goal)).await?;
-        let is_fast = runtime::now().since(started) < ROUND;
-        self.step_ms = STEP_MS_MIN.max(if is_fast { covered_ms * 2 } else { covered_ms / 2 });
         Ok(self.applied)
     }
 
-    async fn wait_for_copy(&self, ranges: &[KeyRange]) -> Result<()> {
-        let record = |reports: &[StandbyReport]| {
-            for (range, report) in ranges.iter().zip(reports) {
-                self.session.on_copied(range, report.uncopied.as_ref());
-            }
-            reports.iter().all(|report| report.uncopied.is_none()).then_some(())
+    async fn run(&mut self, until: Ts, copy: Option<&CopyPlan>) -> Result<()> {
+        let (session, route) = (self.session, self.session.route);
+        let round = Round {
+            after_ts: self.applied.position.0,
+            until_ts: until.0,
+            shares: self.shares.to_vec(),
+            ..Round::default()
         };
-        self.wait_for(self.goal, record).await
-    }
-
-    /// Announces a goal, and passes the reports of all parts to `check` until it has a result.
-    async fn wait_for<T>(&self, goal: Ts, check: impl Fn(&[StandbyReport]) -> Option<T>) -> Result<T> {
-        let (board, fence_owner, mut next_announcement) = (Board(&self.session.route.to), self.fence_owner, runtime::now());
-        self.own.raise_goal(goal);
-        loop {
-            if runtime::now() >= next_announcement {
-                self.session.lease.check().await?;
-                board.set_goal(StandbyGoal { fence_owner, ts: goal.0 }).await?;
-                next_announcement = runtime::now() + self.session.connections.timings().job_renewal;
+        let details = StandbyPart {
+            fence_owner: route.to.fence_token().0,
+            source_cluster_id: route.from.pd().cluster_id(),
+            keeps_ttl: session.keeps_ttl(),
+            uncopied: copy.iter().flat_map(|plan| &plan.ranges).cloned().map(to_wire).collect(),
+            copy_ts: copy.map_or(0, |plan| plan.snapshot.ts.0),
+            ..StandbyPart::default()
+        };
+        assert!(details.fence_owner > 0, "only the fence can stop a helper");
+        let on_progress = |posted: &Posted| {
+            posted.done.values().try_for_each(|entry| report(entry).map(drop))?;
+            for Assignment { helper_id, span } in round.shares.iter().filter(|_| copy.is_some()) {
+                let Span { start, end, .. } = span.clone().unwrap_or_default();
+                let reached = posted.notes.get(helper_id).unwrap_or(&start);
+                let next = (!posted.done.contains_key(helper_id)).then_some(reached);
+                session.on_copied(&KeyRange::new(&start, &end), next);
             }
-            runtime::sleep(POLL_INTERVAL).await;
-            let mut posted = board.reports().await?;
-            posted.retain(|_, report| report.fence_owner == fence_owner);
-            let mut reports = vec![self.own.report.borrow().clone()];
-            reports.extend(self.helpers.iter().filter_map(|helper| posted.remove(helper)));
-            if let Some(failed) = reports.iter().find(|report| !report.error.is_empty()) {
-                let error = failed.error.clone();
-                return Err(if failed.needs_copy {
-                    Error::Recopy(error)
-                } else {
-                    Error::Helper(error)
-                });
-            }
-            if reports.len() == self.helpers.len() + 1
-                && let Some(result) = check(&reports)
-            {
-                return Ok(result);
-            }
-        }
+            Ok(())
+        };
+        session.lease.check().await?;
+        let run = self
+            .coordinator
+            .run(&mut self.own, (&round, details.encode_to_vec().into()), on_progress);
+        let done = run.await?.ok_or(Error::HelpersChanged)?;
+        let reports = done.values().map(|entry| report(entry));
+        self.applied = combine(&reports.collect::<Result<Vec<_>>>()?, until);
+        Ok(())
     }
 }
 
-/// Returns the state of all keys, once the slowest part has reached `goal`.
-fn combine(reports: &[StandbyReport], goal: Ts) -> Option<Applied> {
-    let positions = reports.iter().map(|report| Ts(report.reached_ts));
-    let position = if injected_bugs::on(Bug::StandbyIgnoresSlowPart) {
-        positions.max()?
-    } else {
-        positions.min()?
-    };
-    (position == goal).then_some(Applied {
+impl<'a> Session<'a> {
+    /// Stops the helpers of an earlier attempt. The new fence rejects their writes, but a transaction with locks could commit.
+    pub(super) async fn end_division(&self) -> Result<()> {
+        if !self.state.borrow().is_divided {
+            return Ok(());
+        }
+        if let Client::Txn(client) = &self.route.to.client {
+            let now = self.route.to.pd().timestamp().await?;
+            client.resolve_locks(self.route.range.clone(), now).await?;
+        }
+        self.update(|state| state.is_divided = false);
+        Ok(())
+    }
+
+    /// Returns the shares of a new attempt, or none if this process follows alone.
+    pub(super) async fn choose_shares(&self) -> Result<Vec<Assignment>> {
+        let Some(coordinator) = self.coordinator() else {
+            return Ok(Vec::new());
+        };
+        coordinator.take_over().await?;
+        Ok(coordinator.plan().await?)
+    }
+
+    /// Returns only if a new attempt is needed.
+    pub(super) async fn keep_checking_helpers(&self, shares: &[Assignment]) -> Error {
+        let Some(coordinator) = self.coordinator() else {
+            return std::future::pending().await;
+        };
+        let check = async {
+            loop {
+                runtime::sleep(self.connections.timings().job_renewal).await;
+                match coordinator.plan().await {
+                    Ok(planned) if planned == shares => {}
+                    Ok(_) => return Error::HelpersChanged,
+                    Err(error) => return error.into(),
+                }
+            }
+        };
+        tokio::select! {
+            biased;
+            error = check => error,
+            never = self.keep_counting(coordinator) => match never {},
+            never = self.keep_pace(coordinator, shares.len().max(1) as u64) => match never {},
+        }
+    }
+
+    fn coordinator(&self) -> Option<&Coordinator<'a>> {
+        self.coordinator.as_ref().filter(|_| self.fence.get() == Some(Fence::Held))
+    }
+
+    async fn keep_counting(&self, coordinator: &Coordinator<'_>) -> Infallible {
+        loop {
+            let pause = self.count_regions(coordinator).await.unwrap_or_default() * COUNT_PAUSE_FACTOR;
+            runtime::sleep(pause.clamp(self.connections.timings().job_lease, COUNT_PAUSE_MAX)).await;
+        }
+    }
+
+    /// Doubles the processes of a standby that falls behind, because its source is small but busy.
+    async fn keep_pace(&self, coordinator: &Coordinator<'_>, processes: u64) -> Infallible {
+        loop {
+            let before = self.applied_ts();
+            runtime::sleep(PACE_INTERVAL).await;
+            let advance_ms = self.applied_ts().physical_ms().saturating_sub(before.physical_ms());
+            // One that has not advanced at all is copying, or waits for its source.
+            if advance_ms > 0 && Duration::from_millis(advance_ms) < PACE_INTERVAL * 3 / 4 {
+                self.processes_min.update(|min| min.max(2 * processes));
+                self.count_regions(coordinator).await;
+            }
+        }
+    }
+
+    /// The load of a standby is its size. Returns the duration of the count. The attempt itself reports an unavailable source.
+    async fn count_regions(&self, coordinator: &Coordinator<'_>) -> Option<Duration> {
+        let (started, cuts) = (runtime::now(), Cuts::read(&self.route.from, &self.route.range).await.ok()?);
+        let is_test = runtime::is_simulated() || self.connections.timings() == Timings::SHORT;
+        let by_size = cuts.regions().div_ceil(if is_test { 1 } else { REGIONS_PER_PROCESS });
+        let processes = by_size.max(self.processes_min.get()).min(cuts.regions()).min(PROCESSES_MAX);
+        let keys = Vec::from_iter(cuts.slices().iter().map(|slice| shorten_key(&slice.start)));
+        let work = keys.len() as u64;
+        coordinator.set_load(vec![Load { work, keys }], processes as f64);
+        Some(runtime::now().since(started))
+    }
+}
+
+/// Decodes a helper's entry on the board, and passes on the error that it has met.
+fn report(entry: &[u8]) -> Result<StandbyReport> {
+    match StandbyReport::decode(entry).map_err(|error| Error::Helper(error.to_string()))? {
+        report if report.error.is_empty() => Ok(report),
+        report if report.needs_copy => Err(Error::Recopy(report.error)),
+        report => Err(Error::Helper(report.error)),
+    }
+}
+
+/// Returns the state of all keys after a round.
+fn combine(reports: &[StandbyReport], position: Ts) -> Applied {
+    Applied {
         position,
-        earliest: reports.iter().map(|report| Ts(report.earliest_ts)).max()?,
+        earliest: Ts(reports.iter().map(|report| report.earliest_ts).max().unwrap_or(0)),
         is_restoring: reports.iter().any(|report| report.is_restoring),
         disruptions: reports.iter().map(|report| report.disruptions).sum(),
-    })
+    }
 }
 
 #[cfg(test)]
@@ -184,24 +246,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_round_ends_with_the_slowest_part_and_has_the_obstacles_of_all() {
-        let report = |reached_ts, earliest_ts, is_restoring| StandbyReport {
-            reached_ts,
+    fn a_round_has_the_obstacles_of_all_parts() {
+        let report = |earliest_ts, is_restoring| StandbyReport {
             earliest_ts,
             is_restoring,
             disruptions: 1,
             ..StandbyReport::default()
         };
-        assert_eq!(combine(&[report(20, 18, false), report(10, 9, false)], Ts(20)), None);
         let expected = Applied {
             position: Ts(20),
             earliest: Ts(25),
             is_restoring: true,
             disruptions: 2,
         };
-        assert_eq!(
-            combine(&[report(20, 18, true), report(20, 25, false)], Ts(20)),
-            Some(expected)
-        );
+        assert_eq!(combine(&[report(18, true), report(25, false)], Ts(20)), expected);
     }
 }

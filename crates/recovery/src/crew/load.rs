@@ -1,31 +1,36 @@
-//! Measures the work of a feed, and cuts its keys into ranges of equal work. It is pure.
+//! Samples the work on some keys, and cuts them into ranges of equal work. It is pure.
 
+use backup::span;
 use bytes::Bytes;
-use proto::ferrite_backup::LogLoad;
+use proto::ferrite_backup::Span;
+
+use super::Load;
 
 /// One sample must be enough to cut 64 ranges. It has at least half this many keys.
 const SAMPLES_MAX: usize = 2048;
 /// Longer keys are truncated, which keeps a round small.
-const KEY_BYTES_MAX: usize = 512;
+const KEY_BYTES_MAX: usize = 256;
 /// This many bytes count as much as one more change.
 const BYTES_PER_UNIT: usize = 1024;
 
 /// Samples a key after each equal amount of work, on average.
 #[derive(Default)]
 pub struct Meter {
-    load: LogLoad,
+    load: Load,
     /// The sample was thinned this often.
     halvings: u32,
     next_sample: u64,
 }
 
+/// The keys of some loads in ascending order, each with the work that it stands for.
+#[derive(Default)]
+pub struct Sample(Vec<(Bytes, f64)>);
+
 impl Meter {
     pub fn add(&mut self, key: &[u8], value_bytes: usize) {
         self.load.work += 1 + ((key.len() + value_bytes) / BYTES_PER_UNIT) as u64;
         while self.next_sample < self.load.work {
-            self.load
-                .keys
-                .push(Bytes::copy_from_slice(&key[..key.len().min(KEY_BYTES_MAX)]));
+            self.load.keys.push(shorten_key(key));
             if self.load.keys.len() == SAMPLES_MAX {
                 let pairs = self.load.keys.chunks(2).zip(self.load.work..);
                 self.load.keys = pairs
@@ -39,28 +44,46 @@ impl Meter {
     }
 
     /// Returns the load since the last call.
-    pub fn take(&mut self) -> LogLoad {
+    pub fn take(&mut self) -> Load {
         std::mem::take(self).load
     }
 }
 
-/// Returns ascending keys that divide the work into at most `parts` ranges. Each range has a sampled key.
-pub fn cuts(loads: &[LogLoad], parts: usize) -> Vec<Bytes> {
-    let mut samples = Vec::new();
-    for load in loads {
-        samples.extend(load.keys.iter().map(|key| (key, load.work as f64 / load.keys.len() as f64)));
-    }
-    samples.sort_by_key(|(key, _)| *key);
-    let total: f64 = samples.iter().map(|(_, work)| work).sum();
-    let (mut cuts, mut below) = (Vec::new(), 0.0);
-    for equal in samples.chunk_by(|a, b| a.0 == b.0) {
-        let next = cuts.len() + 1;
-        if next < parts && below >= total * next as f64 / parts as f64 {
-            cuts.push(equal[0].0.clone());
+impl Sample {
+    pub fn new(loads: Vec<Load>) -> Sample {
+        let mut sample = Vec::new();
+        for Load { work, keys } in loads {
+            let weight = work as f64 / keys.len() as f64;
+            sample.extend(keys.into_iter().map(|key| (key, weight)));
         }
-        below += equal.iter().map(|(_, work)| work).sum::<f64>();
+        sample.sort_by(|a, b| a.0.cmp(&b.0));
+        Sample(sample)
     }
-    cuts
+
+    /// Returns ascending keys that divide the work into at most `parts` ranges. Each range has a sampled key.
+    pub fn cuts(&self, parts: usize) -> Vec<Bytes> {
+        let (total, mut cuts, mut below) = (work(&self.0), Vec::new(), 0.0);
+        for equal in self.0.chunk_by(|a, b| a.0 == b.0) {
+            let next = cuts.len() + 1;
+            if next < parts && below >= total * next as f64 / parts as f64 {
+                cuts.push(equal[0].0.clone());
+            }
+            below += work(equal);
+        }
+        cuts
+    }
+
+    pub fn fraction_in(&self, span: &Span) -> f64 {
+        work(self.0.iter().filter(|(key, _)| span::contains(span, key))) / work(&self.0).max(1.0)
+    }
+}
+
+pub fn shorten_key(key: &[u8]) -> Bytes {
+    Bytes::copy_from_slice(&key[..key.len().min(KEY_BYTES_MAX)])
+}
+
+fn work<'a>(keys: impl IntoIterator<Item = &'a (Bytes, f64)>) -> f64 {
+    keys.into_iter().map(|(_, work)| work).sum()
 }
 
 fn scramble(number: u64) -> u64 {
@@ -71,10 +94,14 @@ fn scramble(number: u64) -> u64 {
 mod tests {
     use super::*;
 
-    fn load(keys: impl IntoIterator<Item = u8>, value_bytes: usize) -> LogLoad {
+    fn load(keys: impl IntoIterator<Item = u8>, value_bytes: usize) -> Load {
         let mut meter = Meter::default();
         keys.into_iter().for_each(|key| meter.add(&[key], value_bytes));
         meter.take()
+    }
+
+    fn cuts(loads: &[Load], parts: usize) -> Vec<Bytes> {
+        Sample::new(loads.to_vec()).cuts(parts)
     }
 
     #[test]
