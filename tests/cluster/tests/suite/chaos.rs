@@ -18,7 +18,6 @@ mod model;
 mod namespaces;
 mod network;
 mod process;
-mod recovery;
 mod relays;
 pub mod value;
 mod watch;

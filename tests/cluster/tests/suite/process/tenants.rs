@@ -1,6 +1,7 @@
 //! Tests grants, quotas and the states of keyspaces on real clusters, with Ferrite's client and with bare RPCs.
 
 mod administration;
+mod agents;
 mod entry;
 mod every_rpc;
 mod grants;
@@ -34,6 +35,15 @@ struct Secure {
 impl Secure {
     /// `settings` is the configuration file. The certificates `ops`, `a`, `b` and `reader` exist.
     fn start(parts: &[Part], api: &str, settings: impl FnOnce(&std::path::Path) -> String) -> Secure {
+        Secure::start_with(|args| Cluster::start(parts, args), api, settings)
+    }
+
+    /// Like [`Secure::start`]. `start` gets the flags of the nodes.
+    fn start_with(
+        start: impl FnOnce(&[&str]) -> Cluster,
+        api: &str,
+        settings: impl FnOnce(&std::path::Path) -> String,
+    ) -> Secure {
         let (dir, authority) = (tempfile::tempdir().expect("a temporary directory"), Authority::new("tenants"));
         for name in ["db", "ops", "a", "b", "reader"] {
             let written = Files::new(dir.path(), name).write(&[&authority], &authority.issue(name));
@@ -43,7 +53,7 @@ impl Secure {
         std::fs::write(&config, settings(dir.path())).expect("write the configuration");
         let mut args = flags(&Files::new(dir.path(), "db"));
         args.extend(["--api-version", api, "--config", &config.display().to_string()].map(str::to_owned));
-        let cluster = Cluster::start(parts, &args.iter().map(String::as_str).collect::<Vec<_>>());
+        let cluster = start(&args.iter().map(String::as_str).collect::<Vec<_>>());
         Secure { cluster, dir }
     }
 
