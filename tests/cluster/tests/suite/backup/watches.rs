@@ -8,6 +8,9 @@ use super::follower::*;
 use super::point_in_time::restore;
 use super::*;
 
+/// In the year 2096.
+const EXPIRES_AT_MS: u64 = 3_999_999_999_999;
+
 /// A copy of all raw or all transactional keys. If its watch fails, it starts again from a snapshot.
 pub struct Mirror {
     clients: Clients,
@@ -95,7 +98,7 @@ async fn a_watch_and_a_log_follow_imports_range_deletions_flashbacks_and_restore
     let (cluster, backups) = (Cluster::one_short(&[]), Backups::new());
     let (clients, [url, full, file]) = (
         Clients::of(&cluster).await,
-        ["log", "full", "keys"].map(|name| backups.at(name)),
+        ["log", "full", "keys.jsonl"].map(|name| backups.at(name)),
     );
     clients.split("b").await;
     let follower = follow_log(&cluster, &url, &[]);
@@ -107,7 +110,6 @@ async fn a_watch_and_a_log_follow_imports_range_deletions_flashbacks_and_restore
     }
     must_succeed(&cluster, &["backup", "create", "--to", &full]);
     let before = clients.txn.timestamp().await.unwrap().0.to_string();
-    let file = file + ".jsonl";
     std::fs::write(
         &file,
         "{\"key\":\"a\",\"value\":\"new\"}\n{\"key\":\"d\",\"value\":\"new\"}\n",
@@ -125,6 +127,9 @@ async fn a_watch_and_a_log_follow_imports_range_deletions_flashbacks_and_restore
     }
     let changed = [("a", "new"), ("b", "old"), ("d", "new")];
     clients.must_both_be(&changed).await;
+    let mut txn = clients.txn.begin(TxnOptions::default());
+    txn.put_until_ms("b", "old", EXPIRES_AT_MS).await.unwrap();
+    txn.commit().await.unwrap();
     let after = must_catch_up(CONTINUOUS_BACKUP, &clients, &clients).await.0.to_string();
     must_succeed(&cluster, &["flashback", "--to-time", &before, "--yes"]);
     assert_eq!(must_match(&mut mirrors).await, [""; 0]);
@@ -140,4 +145,9 @@ async fn a_watch_and_a_log_follow_imports_range_deletions_flashbacks_and_restore
         clients.must_both_be(&expected).await;
         must_match(&mut mirrors).await;
     }
+    let restored = clients.txn.snapshot(clients.txn.timestamp().await.unwrap());
+    assert_eq!(
+        restored.get_exact_entry("b").await.unwrap().unwrap().expires_at_ms,
+        Some(EXPIRES_AT_MS)
+    );
 }
