@@ -5,9 +5,6 @@
 
 mod apply;
 mod backlog;
-mod board;
-mod division;
-mod helper;
 mod host;
 mod lineage;
 mod part;
@@ -31,16 +28,15 @@ use proto::ferrite_backup::{Job, StandbyCheckpoint};
 use storage::ApiVersion;
 
 use self::apply::Applier;
-pub use self::helper::Helper;
 use self::host::Host;
+pub use self::part::Helper;
 use super::fence::Fence;
 use super::writes::Writes;
 use super::{Route, Scope, Standby, compare, safe_point_name, set_state, source_clock, uncopied, watch, watch_options};
-use crate::crew::Crew;
+use crate::crew::{Coordinator, Crew};
 use crate::follow::feeds;
 use crate::follower::{RESTART_PAUSE, Stop};
 use crate::lease::Lease;
-use crate::transfer::cuts::Cuts;
 use crate::transfer::origin::{Origin, Snapshot, Survey};
 use crate::transfer::{Comparison, Context, Dataset, Error, Notice, Notify, Result, TtlPolicy};
 use crate::{Connections, Selection, Site};
@@ -120,10 +116,10 @@ struct Session<'a> {
     fence: Cell<Option<Fence>>,
     /// A survey has found a job that makes some states of the source invalid.
     was_unsettled: Cell<bool>,
-    /// Of the source's regions, once they were counted for a division.
-    cuts: RefCell<Option<Cuts>>,
-    /// The number of processes that this route can use. It only grows.
-    parts: Cell<u32>,
+    /// `None` for a follower that has no crew.
+    coordinator: Option<Coordinator<'a>>,
+    /// The number of processes that this route has needed to keep pace with its source.
+    processes_min: Cell<u64>,
 }
 
 /// The keys that an attempt copies first.
@@ -259,8 +255,8 @@ async fn hold_lease(group: &Group<'_>, route: &Route, origin: &Origin) -> Result
                 phase: Cell::new(""),
                 fence: Cell::new(None),
                 was_unsettled: Cell::new(false),
-                cuts: RefCell::default(),
-                parts: Cell::new(1),
+                coordinator: group.crew.map(|crew| Coordinator::new(crew, rounds::board(route))),
+                processes_min: Cell::new(1),
             };
             Box::pin(session.begin()).await?;
             if group.routes.last().is_some_and(|last| last.span == route.span) {
@@ -340,13 +336,13 @@ impl Session<'_> {
         self.hold_source().await?;
         let tenants = Box::pin(self.copy_tenants()).await?;
         Box::pin(self.end_division()).await?;
-        let helpers = Box::pin(self.choose_helpers()).await?;
+        let shares = Box::pin(self.choose_shares()).await?;
         let work = async {
             let plan = Box::pin(self.plan_copy()).await?;
-            if helpers.is_empty() {
+            if shares.is_empty() {
                 Box::pin(self.follow_alone(plan)).await
             } else {
-                Box::pin(rounds::run(self, &helpers, plan)).await
+                Box::pin(rounds::run(self, &shares, plan)).await
             }
         };
         tokio::select! {
@@ -354,7 +350,7 @@ impl Session<'_> {
             Some(error) = OptionFuture::from(tenants.map(|tenants| Box::pin(tenants.keep_copying()))) => return Err(error),
             error = Box::pin(self.keep_safe_points()) => return Err(error),
             error = Box::pin(self.keep_checking_target()) => return Err(error),
-            error = Box::pin(self.keep_checking_helpers(&helpers)) => return Err(error),
+            error = Box::pin(self.keep_checking_helpers(&shares)) => return Err(error),
             outcome = Box::pin(work) => outcome?,
         }
         self.check_target().await

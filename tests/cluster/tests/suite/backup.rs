@@ -5,6 +5,7 @@ mod br;
 mod clock;
 mod contents;
 mod daily;
+mod disasters;
 mod expiry;
 mod failover;
 mod flashback;
@@ -25,6 +26,7 @@ mod snapshots;
 mod standby;
 mod tidb_flashback;
 mod tikv;
+mod watches;
 
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
