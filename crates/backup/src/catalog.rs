@@ -6,6 +6,7 @@
 //!   nightly/                     a schedule: `Catalog::read`
 //!     20261228T020000Z-7/          a backup
 //!     log/                         the log that continues the backups next to it
+//!     REACH/                       how far that log reaches
 //! ```
 //!
 //! Restores, listings, verifications, prunes and the schedules' reports to PD all start from a catalog. It holds only the header
@@ -13,6 +14,7 @@
 
 mod cache;
 mod find;
+mod losses;
 mod points;
 mod reach;
 mod report;
@@ -28,12 +30,13 @@ use futures::{StreamExt, stream};
 
 pub use self::cache::Cache;
 pub use self::find::{Continuation, Point, find};
+use self::losses::Losses;
 pub use self::reach::Reach;
 pub use self::verify::{Verified, verify, verify_all};
 pub use self::windows::{Gap, Windows};
 use crate::directory::Directory;
 use crate::injected_bugs::{self, Bug};
-use crate::log::Log;
+use crate::log::{Log, stated};
 use crate::ownership::{self, Ownership};
 use crate::stored::Backup;
 pub use crate::stored::Entry;
@@ -51,6 +54,8 @@ pub struct Catalog {
     pub backups: Vec<Entry>,
     pub log: Option<Log>,
     pub ownership: Ownership,
+    /// Empty until it is looked for.
+    pub(crate) losses: Losses,
 }
 
 impl Catalog {
@@ -81,6 +86,7 @@ impl Catalog {
                     directory,
                     log: None,
                     ownership: Ownership::default(),
+                    losses: Losses::default(),
                 },
             };
             // Both catalogs have found a backup in the directory itself. It stays with the log that continues it.
@@ -111,11 +117,12 @@ impl Catalog {
             backups,
             log,
             ownership,
+            losses: Losses::default(),
         })
     }
 
     /// Also finds the backups with sections that lack a data file. It lists all their files, a few sections at a time.
-    pub(crate) async fn check_files_exist(&mut self, report: Report<'_>) {
+    pub async fn check_files_exist(&mut self, report: Report<'_>) {
         for entry in &mut self.backups {
             entry.check_sections(report).await;
         }
@@ -178,9 +185,8 @@ async fn read_backups(parent: &Directory, options: &ReadOptions, cache: Option<&
 
 async fn children(parent: &Directory) -> Result<Vec<Directory>> {
     let names = parent.list().await?.directories;
-    let names = names
-        .iter()
-        .filter(|name| ![LOST_AND_FOUND, ownership::DIRECTORY, sections::DIRECTORY].contains(&name.as_str()));
+    let reserved = [LOST_AND_FOUND, ownership::DIRECTORY, sections::DIRECTORY, stated::DIRECTORY];
+    let names = names.iter().filter(|name| !reserved.contains(&name.as_str()));
     names.map(|name| parent.join(name)).collect()
 }
 

@@ -37,6 +37,13 @@ pub enum Error {
          run `ferrite ctl backup claim {location}` in the original"
     )]
     Disputed { location: String },
+    #[error("nothing was pruned, because {location} has failed its verification; check its storage, and delete that backup")]
+    KeptBackupDamaged { location: String, source: Box<Error> },
+    #[error(
+        "{location} lacks {lacks} that this cluster has written there; mount its storage, or after a deletion run `ferrite ctl \
+         backup claim {location}` to start again"
+    )]
+    NotMounted { location: String, lacks: &'static str },
     #[error("{location} was claimed or replaced while this job wrote to it, so the job must start again")]
     Reclaimed { location: String },
     #[error("{location} is the directory of a schedule, a log or other backups; choose a new location, such as one below it")]

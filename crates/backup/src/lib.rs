@@ -26,6 +26,7 @@ pub mod directory;
 pub mod envelope;
 pub mod error;
 pub mod hold;
+pub mod increments;
 pub mod injected_bugs;
 pub mod invariants;
 mod local;

@@ -13,6 +13,8 @@
 //!
 //! A *hole* is an interval that a whole track lacks. It ends the window, and the next one needs another base.
 //!
+//! The follower also [states](stated) how far each track reaches, so that a lost end is a hole too.
+//!
 //! The catalog computes the windows from the names of the files alone. `docs/reference/formats.md` describes them.
 
 pub mod changes;
@@ -24,6 +26,7 @@ pub mod intervals;
 mod listing;
 pub mod name;
 pub mod newest;
+pub mod stated;
 pub mod verifier;
 mod verify;
 
@@ -36,6 +39,7 @@ pub use self::clock::time;
 pub use self::files::FileSet;
 pub use self::holes::Hole;
 use self::name::{SegmentKind, SegmentName};
+use self::stated::Stated;
 pub use self::verify::{LogSummary, verify, verify_after};
 use crate::directory::Directory;
 use crate::error::Defect;
@@ -51,6 +55,8 @@ pub const IDENTITY: &str = "ID";
 /// The prefix of the file with the [`LogTenants`].
 pub const TENANTS: &str = "TENANTS_";
 pub const REQUESTS_AT_ONCE: usize = 16;
+/// The directories of the transactional and the raw track.
+const TRACKS: [&str; 2] = ["txn", "raw"];
 
 /// The moment that a restore returns to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -92,6 +98,7 @@ pub struct Track {
     pub files: FileSet,
     /// If this is false, the track changed during every listing, and may be much longer than `segments`.
     pub is_end_known: bool,
+    pub stated: Stated,
 }
 
 /// Returns the ID of the log in `directory`, or an empty string if it has none that can be read.
@@ -100,6 +107,21 @@ pub async fn read_id(directory: &Directory) -> Result<String> {
         Err(error) if error.is_bad_backup() => Ok(String::new()),
         read => Ok(read?.0.id),
     }
+}
+
+/// Returns the newest record of the log in `directory`. Only a log without statements may have no such file at all. A copy lacks
+/// it if the follower has replaced it meanwhile.
+async fn read_tenants(directory: &Directory, branch: Branch) -> Result<Option<LogTenants>> {
+    let found = newest::read(directory, &branch.prefix(TENANTS)).await?;
+    if found.is_none() {
+        let files = directory.list().await?.files;
+        let is_stated = TRACKS.iter().any(|track| files.contains_key(&stated::marker(track)));
+        if is_stated && !files.keys().any(|file| file.starts_with(TENANTS)) {
+            let path = directory.show(&format!("{TENANTS}*"));
+            return Err(Error::Missing { path });
+        }
+    }
+    Ok(found)
 }
 
 impl Interval {
@@ -145,7 +167,8 @@ impl Log {
 
     /// Returns `None` if `directory` is not a log.
     pub async fn read(directory: Directory) -> Result<Option<Log>> {
-        if !directory.list().await?.files.contains_key(HEADER) {
+        let files = directory.list().await?.files;
+        if !files.contains_key(HEADER) {
             return Ok(None);
         }
         let (header, _) = directory.read_message::<LogHeader>(HEADER).await?;
@@ -154,12 +177,15 @@ impl Log {
         if families != [txn] && families != [raw] && families != [txn, raw] {
             return Err(directory.defective(HEADER, Defect::Corrupt("it has no valid key ranges")));
         }
-        let mut tracks = Vec::new();
+        let parent = directory.join("..")?;
+        // A statement follows its segment, so it is read first.
+        let (statements, mut tracks) = (stated::list(&parent).await?, Vec::new());
         for span in &header.spans {
-            tracks.push(Track::list(directory.join(track_name(span))?, span.clone()).await?);
+            let name = track_name(span);
+            let stated = Stated::new(&statements, name, files.contains_key(&stated::marker(name)));
+            tracks.push(Track::list(directory.join(name)?, span.clone(), stated).await?);
         }
         // A claim precedes the segments of its branch, so it is read after them.
-        let parent = directory.join("..")?;
         let ownership = Ownership::read(&parent).await?;
         let mut segments = tracks.iter().flat_map(|track| &track.segments);
         if segments.any(|name| !ownership.knows(Branch::of_segment(&name.id))) {
@@ -195,7 +221,7 @@ impl Log {
 
     /// Returns `None` if their file is damaged, or if the log is too old to have one.
     pub(crate) async fn tenants(&self) -> Result<Option<LogTenants>> {
-        match newest::read(&self.directory, &self.ownership.branch().prefix(TENANTS)).await {
+        match read_tenants(&self.directory, self.ownership.branch()).await {
             Err(error) if error.is_bad_backup() => Ok(None),
             read => read,
         }
@@ -236,7 +262,7 @@ impl Log {
 }
 
 impl Track {
-    async fn list(directory: Directory, span: Span) -> Result<Track> {
+    async fn list(directory: Directory, span: Span, stated: Stated) -> Result<Track> {
         let listed = listing::read(&directory).await?;
         let (files, is_end_known) = (listed.names, listed.is_end_known);
         let mut segments = Vec::from_iter(files.segments().filter(|name| files.missing_file(name).is_none()));
@@ -247,12 +273,14 @@ impl Track {
             segments,
             files,
             is_end_known,
+            stated,
         })
     }
 
     fn drop_foreign(&mut self, ownership: &Ownership) {
         let is_own = |name: &SegmentName| ownership.has(Branch::of_segment(&name.id), name.to);
         self.segments.retain(is_own);
+        self.stated.segments.retain(is_own);
         if ownership.branch() != Branch::default() {
             self.files.retain_segments(is_own);
         }
@@ -264,8 +292,9 @@ impl Track {
     }
 
     pub fn holes(&self) -> Vec<Hole> {
-        let last = self.files.segments().next_back();
-        holes::find(&self.segments, last.map_or(Ts(0), |name| name.to), track_name(&self.span))
+        let listed = self.files.segments().next_back().map(|name| name.to);
+        let end = listed.max(self.stated.segments.last().map(|name| name.to));
+        holes::find(&self.segments, end.unwrap_or_default(), track_name(&self.span))
     }
 
     /// The segment before the first hole after `ts`.
@@ -319,5 +348,5 @@ impl Track {
 
 /// The name of a track's directory.
 pub fn track_name(span: &Span) -> &'static str {
-    if span.family() == Family::Txn { "txn" } else { "raw" }
+    TRACKS[usize::from(span.family() != Family::Txn)]
 }

@@ -1,6 +1,6 @@
 //! Deletes old backups and the old part of their log, without breaking a chain or a window that is kept.
 //!
-//! A finished backup is deleted only if a newer one of the same cluster and keys is kept, and all files of its chain exist.
+//! A finished backup is deleted only if a newer one of the same cluster and keys is kept, and its chain has been verified.
 //! Decisions are about IDs, because links, copies and bind mounts give one backup several names.
 //!
 //! Pruning takes no lock and needs no write to succeed, so it works without a cluster and on a full disk. It reads the directory
@@ -10,6 +10,7 @@ mod decide;
 mod delete;
 mod judge;
 mod links;
+mod prove;
 #[cfg(test)]
 mod tests;
 
@@ -18,9 +19,11 @@ use std::time::Duration;
 
 use base::{ClockMap, Ts, WallTime};
 
-pub use self::delete::apply;
+use self::delete::apply;
+pub use self::prove::Reader;
 use crate::catalog::Catalog;
 use crate::directory::Directory;
+use crate::log::verifier::{Local, Verifier};
 use crate::log::{FileSet, Log};
 use crate::retry::{Limit, Retry};
 use crate::stored::Entry;
@@ -37,7 +40,7 @@ pub enum Verdict {
     KeepRecent,
     /// The newest restorable backup of a cluster and key range is kept, however old it is.
     KeepLatest,
-    /// A kept backup depends on it.
+    /// A kept backup, or one in another directory, depends on it.
     KeepBase,
     /// A restore to the oldest recent time, or to the end of the log, starts from it.
     KeepWindow,
@@ -76,12 +79,12 @@ enum Place {
     Elsewhere,
 }
 
-/// What [`apply`] deletes.
+/// What [`run`] deletes.
 pub struct Plan {
     /// Oldest first.
     pub decisions: Vec<Decision>,
     pub log: Option<LogDecision>,
-    /// [`apply`] fails until the directory is claimed.
+    /// [`run`] fails until the directory is claimed.
     pub is_disputed: bool,
     directory: Directory,
     keep: Duration,
@@ -98,12 +101,13 @@ pub struct LogDecision {
     old_files: Vec<[FileSet; 2]>,
 }
 
-/// Decides about the backups at and directly below `location`, and about their log.
+/// Decides about the backups at and directly below `location`, and about their log. It reads no data file.
 pub async fn plan(location: &Location, keep: Duration, now: WallTime) -> Result<Plan> {
     Plan::new(Directory::open(location.clone())?, keep, now, &|_| {}).await
 }
 
-/// Plans and deletes, and starts again if the directory changes meanwhile. `check` can reject each plan before it is applied.
+/// Plans, verifies what remains, and deletes. It starts again if the directory changes meanwhile. `check` can reject each plan
+/// before it is applied.
 pub async fn run<E: From<Error>>(
     location: &Location,
     keep: Duration,
@@ -111,9 +115,30 @@ pub async fn run<E: From<Error>>(
     report: Report<'_>,
     check: impl AsyncFn(&Plan) -> Result<(), E>,
 ) -> Result<Plan, E> {
+    let reader = Reader {
+        verifier: &Local,
+        has_read_latest: false,
+    };
+    run_with(location, keep, now, &reader, report, check).await
+}
+
+/// Like [`run`], which downloads the files to this process.
+pub async fn run_with<E: From<Error>>(
+    location: &Location,
+    keep: Duration,
+    now: WallTime,
+    reader: &Reader<'_, impl Verifier>,
+    report: Report<'_>,
+    check: impl AsyncFn(&Plan) -> Result<(), E>,
+) -> Result<Plan, E> {
     let attempt = async || {
         let plan = Plan::new(Directory::open(location.clone())?, keep, now, report).await?;
+        if !plan.is_disputed {
+            prove::remaining(&plan, reader, report).await?;
+        }
         match check(&plan).await {
+            // Nothing was verified, so it does not help if a claim has ended the dispute since.
+            Ok(()) if plan.is_disputed => Err(plan.disputed()),
             Ok(()) => apply(&plan, report).await.map(|()| Ok(plan)),
             Err(rejection) => Ok(Err(rejection)),
         }
@@ -130,18 +155,28 @@ impl Plan {
             .map(|decision| &decision.entry.location)
     }
 
+    fn disputed(&self) -> Error {
+        let location = self.directory.location.to_string();
+        Error::Disputed { location }
+    }
+
     async fn new(directory: Directory, keep: Duration, now: WallTime, report: Report<'_>) -> Result<Plan> {
         let mut catalog = Catalog::of(directory, &ReadOptions::default(), None).await?;
         catalog.check_files_exist(report).await;
+        catalog.find_lost_log().await?;
         let Catalog {
             directory,
             backups,
             log,
             ownership,
+            losses,
         } = catalog;
         // Without its jumps, a timestamp seems younger than it is, which only keeps more.
         let clock = log.as_ref().map(|log| log.clock.clone()).unwrap_or_default();
         let mut decisions = judge::backups(&directory, backups, keep, now).await?;
+        if let Some(end) = losses.log_end {
+            decide::keep_bases_of_lost_log(&mut decisions, end, before(&clock, now, keep));
+        }
         decide::backups(&mut decisions, log.as_ref(), before(&clock, now, keep));
         let log = match log {
             Some(log) => {

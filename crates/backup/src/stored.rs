@@ -48,8 +48,8 @@ pub(crate) fn api(manifest: &Manifest) -> ApiVersion {
     if is_v2 { ApiVersion::V2 } else { ApiVersion::V1 }
 }
 
-/// The file with which a schedule marks a backup that it has verified. It starts with the backup's ID, so every release prunes it
-/// with the backup.
+/// The file with which a schedule or a prune marks a backup that it has verified. It starts with the backup's ID, so every release
+/// prunes it with the backup.
 pub fn verified_marker(id: &str) -> String {
     format!("{id}_VERIFIED")
 }
@@ -91,7 +91,7 @@ impl Entry {
         self.header.as_ref().filter(|_| self.summary.is_ok() && !self.is_foreign)
     }
 
-    /// Returns true if the backup can be restored, and a schedule has read all its pairs.
+    /// Returns true if the backup can be restored, and a schedule or a prune has read all its pairs.
     pub async fn is_verified(&self) -> Result<bool> {
         match self.restorable_header() {
             Some(header) => self.directory.exists(&verified_marker(&header.id)).await,
@@ -106,6 +106,17 @@ impl Entry {
                 Ok(backup) => backup.check_files_exist(report).await.err(),
                 Err(error) => Some(error),
             };
+        }
+    }
+
+    /// Like [`Entry::check_sections`], also for the bases. Returns the defect, and fails if a file cannot be checked.
+    pub(crate) async fn find_missing_file(&self) -> Result<Option<Error>> {
+        if !self.has_sections && self.header.as_ref().is_none_or(|header| header.base.is_none()) {
+            return Ok(None);
+        }
+        match Backup::open_whole_chain(self.directory.clone()).await {
+            Err(error) if error.is_bad_backup() => Ok(Some(error)),
+            opened => opened.map(|_| None),
         }
     }
 
@@ -224,7 +235,7 @@ impl Backup {
         Ok(())
     }
 
-    async fn read_chain(directory: Directory) -> Result<Vec<Backup>> {
+    pub(crate) async fn read_chain(directory: Directory) -> Result<Vec<Backup>> {
         let mut chain = vec![Backup::read(directory).await?];
         while let Some(increment) = chain.last()
             && let Some(link) = &increment.manifest.base

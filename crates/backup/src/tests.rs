@@ -20,7 +20,7 @@ const LAYERS: [&[&str]; 12] = [
     &["migrate"],
     &["ownership", "sections", "tikv"],
     &["stored"],
-    &["log"],
+    &["increments", "log"],
     &["catalog", "invariants", "sort"],
     &["hold"],
     &["prune", "remote", "store"],

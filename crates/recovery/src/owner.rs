@@ -22,6 +22,7 @@
 mod authors;
 mod claim;
 pub(crate) mod marks;
+pub(crate) mod mounts;
 #[cfg(test)]
 mod tests;
 
@@ -65,9 +66,13 @@ pub(crate) fn place_of(location: &Location) -> u64 {
 }
 
 impl<'a> Owner<'a> {
-    /// Fails if another cluster owns `directory`. If none does, the first record makes this one its owner.
+    /// Fails if another cluster owns `directory`, or if it is not mounted. Otherwise the first record makes this one its owner.
     pub async fn open(connections: &'a Connections, directory: &Directory) -> Result<Owner<'a>> {
-        Owner::checked(connections, directory, &Ownership::read(directory).await?).await
+        let found = Ownership::read(directory).await?;
+        if found.term().is_none() {
+            mounts::check_unowned(connections, directory).await?;
+        }
+        Owner::checked(connections, directory, &found).await
     }
 
     /// Like [`Owner::open`], for the directory that contains `backup`. Returns `None` if that has no owner.

@@ -29,8 +29,6 @@ pub enum ArchiveError {
     Foreign { location: String },
     #[error("the new backup has failed its verification; check its storage")]
     NewBackupDamaged(#[source] Box<Error>),
-    #[error("nothing was pruned, because {location} has failed its verification; check its storage, and delete that backup")]
-    KeptBackupDamaged { location: String, source: Box<Error> },
     #[error(transparent)]
     Backup(#[from] Error),
 }
@@ -89,27 +87,27 @@ impl<'a> Archive<'a> {
     /// Deletes what only the times up to `horizon` need, which is at least `keep` ago. Returns the deleted backups.
     pub async fn prune(&self, horizon: WallTime, keep: Duration, report: Report<'_>) -> Result<Vec<Location>, ArchiveError> {
         let verify_kept = async |plan: &prune::Plan| {
-            let kept = plan.decisions.iter().filter(|decision| decision.verdict != Verdict::Delete);
-            let headers = kept.filter_map(|decision| decision.entry.restorable_header());
-            let (full, increments): (Vec<_>, Vec<_>) = headers.partition(|header| header.base.is_none());
-            // Everything will depend on one full backup, which may have been damaged since its verification.
-            let leaves_one_chain = full.len() == 1 && !increments.is_empty() && plan.deleted().next().is_some();
+            // The survey reports only verified backups, so this includes those that replace no other.
             for prune::Decision { entry, verdict, .. } in &plan.decisions {
                 if *verdict != Verdict::Delete
                     && entry.restorable_header().is_some()
-                    && (leaves_one_chain || !entry.is_verified().await?)
+                    && !entry.is_verified().await?
                     && let Some(defect) = self.stores.verify_backup(&entry.directory, report).await?
                 {
                     let (location, source) = (entry.location.to_string(), defect.into());
-                    return Err(ArchiveError::KeptBackupDamaged { location, source });
+                    return Err(Error::KeptBackupDamaged { location, source }.into());
                 }
             }
             // All that the plan has seen is this cluster's. The check writes nothing, so it works on a full disk.
             Owner::open(self.cluster, &self.directory).await?;
-            Ok(())
+            Ok::<_, ArchiveError>(())
         };
         let now = WallTime(horizon.0 + keep.as_millis() as u64);
-        let plan = prune::run(&self.directory.location, keep, now, report, verify_kept).await?;
+        let reader = prune::Reader {
+            verifier: &self.stores,
+            has_read_latest: true,
+        };
+        let plan = prune::run_with(&self.directory.location, keep, now, &reader, report, verify_kept).await?;
         Ok(plan.deleted().cloned().collect())
     }
 

@@ -9,7 +9,7 @@ use super::Catalog;
 use super::points::{self, LogEnd, Series};
 use crate::log::{Interval, Log, Target};
 use crate::ownership::Ownership;
-use crate::{Location, ReadOptions, Result, Selection, migrate, span};
+use crate::{Error, Location, ReadOptions, Result, Selection, migrate, span};
 
 /// A state that can be restored.
 pub struct Point {
@@ -56,19 +56,35 @@ pub async fn find(from: &Location, target: Target, selection: &Selection) -> Res
     for catalog in &catalogs {
         keyspaces.push(keyspaces_for(catalog, selection).await?);
     }
-    let series = points::choose_series(&catalogs, &keyspaces, selection)?;
-    let index = series.index;
-    let at = |ts| series.at(ts).ok_or_else(|| series.outside(&catalogs, ts));
-    let mut choice = match (target, series.log) {
-        (Target::Latest, _) => series.latest(&catalogs, log_end(&series).await?.as_ref())?,
-        (Target::Ts(ts), _) => at(ts)?,
-        (Target::Snapshot(ts), _) => series.snapshot(ts).map_or_else(|| at(ts), Ok)?,
-        (Target::Time(time), None) => return Err(series.outside(&catalogs, ClockMap::default().ts_at(time))),
-        (Target::Time(time), Some(log)) if log.clock_error.is_none() => at(log.clock.ts_at(time))?,
-        (Target::Time(_), Some(_)) => {
-            let error = catalogs.swap_remove(index).log.and_then(|log| log.clock_error);
-            return Err(error.expect("the log lacks its clock"));
-        }
+    let index = points::choose_series(&catalogs, &keyspaces, selection)?.index;
+    match target {
+        Target::Latest if is_one_backup => catalogs[index].find_lost_log().await?,
+        Target::Latest => catalogs[index].find_losses().await?,
+        _ => {}
+    }
+    // The catalog has not listed the files of large backups. Each round that finds one missing rules out a backup.
+    let (series, mut choice) = loop {
+        let series = points::choose_series(&catalogs, &keyspaces, selection)?;
+        let at = |ts| series.at(ts).ok_or_else(|| series.outside(&catalogs, ts));
+        let choice = match (target, series.log) {
+            (Target::Latest, _) => series.latest(&catalogs, log_end(&series).await?.as_ref())?,
+            (Target::Ts(ts), _) => at(ts)?,
+            (Target::Snapshot(ts), _) => series.snapshot(ts).map_or_else(|| at(ts), Ok)?,
+            (Target::Time(time), None) => return Err(series.outside(&catalogs, ClockMap::default().ts_at(time))),
+            (Target::Time(time), Some(log)) if log.clock_error.is_none() => at(log.clock.ts_at(time))?,
+            (Target::Time(_), Some(_)) => {
+                let error = catalogs.swap_remove(index).log.and_then(|log| log.clock_error);
+                return Err(error.expect("the log lacks its clock"));
+            }
+        };
+        let Some(defect) = choice.backup.find_missing_file().await? else {
+            break (series, choice);
+        };
+        let location = choice.backup.location.clone();
+        let chosen = catalogs[index].backups.iter_mut().find(|entry| entry.location == location);
+        chosen.expect("the backup is in its series' catalog").broken = Some(defect);
+        // An error must not advise another broken backup.
+        catalogs[index].check_files_exist(&|_| {}).await;
     };
     choice.warnings.extend(series.dispute(&choice));
     choice.warnings.extend(series.omitted_keys(&choice, selection));
@@ -103,6 +119,32 @@ pub async fn find(from: &Location, target: Target, selection: &Selection) -> Res
         });
     }
     Ok(point)
+}
+
+impl Catalog {
+    /// Returns the error of `restore --to-time latest` for the log's keys, or else for those of one of the backups. It reads no
+    /// data file. A choice between two copies of a cluster is no defect.
+    pub async fn check_latest(&mut self) -> Result<Option<Error>> {
+        if !self.has_more_than_itself() {
+            return Ok(None);
+        }
+        self.find_losses().await?;
+        let mut all = Series::all(0, self);
+        if self.log.is_some() {
+            all.truncate(1);
+        }
+        for series in all {
+            let end = match log_end(&series).await {
+                Err(error) if error.is_bad_backup() => return Ok(Some(error)),
+                end => end?,
+            };
+            match series.latest(std::slice::from_ref(self), end.as_ref()) {
+                Ok(_) | Err(Error::Ambiguous { .. }) => {}
+                Err(error) => return Ok(Some(error)),
+            }
+        }
+        Ok(None)
+    }
 }
 
 /// Like [`Catalog::keyspaces`], but also looks for the selected one in the segments of an old log.

@@ -14,8 +14,9 @@ use storage::ApiVersion;
 
 use super::Catalog;
 use crate::injected_bugs::{self, Bug};
-use crate::log::{self, Log, clock};
+use crate::log::{self, Log, Track, clock};
 use crate::stored::{self, Entry};
+use crate::summary::MANIFEST;
 use crate::{Coverage, Error, Result, Selection, migrate, ownership, policy, span};
 
 /// A restore names at most this many of the backups that it passes over.
@@ -168,9 +169,10 @@ impl<'a> Series<'a> {
                 choices,
             });
         }
-        let mut newer = Vec::new();
+        let mut newer = self.newer_losses(&choice);
         if let Some(log) = self.log {
             newer.extend(rest_of_log(log, end, &choice)?.map(|rest| self.with_unchecked_base(rest)));
+            newer.extend(longer_track(log, end.map_or(choice.ts, |end| end.ts.max(choice.ts))));
             if let Some(end) = end.filter(|end| end.ts > choice.ts) {
                 self.explain_unfinished_restore(log, end, &mut choice);
             }
@@ -248,7 +250,7 @@ impl<'a> Series<'a> {
     }
 
     /// Returns the series of a directory, with all their keys. That of the log comes first.
-    fn all(index: usize, catalog: &'a Catalog) -> Vec<Series<'a>> {
+    pub fn all(index: usize, catalog: &'a Catalog) -> Vec<Series<'a>> {
         let new = |log, cluster_id, api, keys: &[Span]| Series {
             index,
             catalog,
@@ -402,6 +404,22 @@ impl<'a> Series<'a> {
         choice.warnings.push(choice.outdated.clone().unwrap_or(cause));
     }
 
+    fn newer_losses(&self, choice: &Choice) -> Vec<Newer> {
+        let Catalog { directory, losses, .. } = self.catalog;
+        let time = match (self.log, &choice.backup.header) {
+            (Some(log), _) if choice.replays_log => log.clock.time_of(choice.ts),
+            (_, header) => header.as_ref().map(migrate::snapshot_time).unwrap_or_default(),
+        };
+        let of_log = losses.log_end.filter(|end| *end > choice.ts).map(|_| {
+            let header = directory.location.join(log::DIRECTORY).join(log::HEADER);
+            format!("the log was newer, but {header} is missing")
+        });
+        let backups = losses.backups.iter().filter(|(_, written)| *written > time);
+        let of_backups = backups.map(|(location, _)| format!("{location} may be newer, but its {MANIFEST} is missing"));
+        let reasons = of_log.into_iter().chain(of_backups);
+        reasons.map(|reason| Newer { reason, is_fatal: true }).collect()
+    }
+
     fn newer_log(&self, catalog: &Catalog, log: &Log, ts: Ts) -> Option<Newer> {
         let (cluster_id, spans) = (log.header.cluster_id, &log.header.spans);
         (log.confirmed() > ts && span::overlap(spans, &self.keys)).then(|| Newer {
@@ -416,11 +434,7 @@ impl<'a> Series<'a> {
     /// `index` is the position of the entry's catalog.
     fn newer_backup(&self, index: usize, entry: &Entry, choice: &Choice) -> Option<Newer> {
         let (why, is_fatal) = match (&entry.header, &entry.summary) {
-            // A log is rarely older than a backup, so a damaged old manifest must not block it.
-            (None, Err(error)) => (
-                format!("may be newer, but is unreadable ({error})"),
-                !choice.replays_log || error.is_inconclusive(),
-            ),
+            (None, Err(error)) => (format!("may be newer, but is unreadable ({error})"), true),
             // BR's raw backups have no timestamp.
             (None, Ok(summary)) if (Ts(1)..=choice.ts).contains(&summary.snapshot_ts) => return None,
             (None, Ok(_)) => ("may be newer, but is in TiKV's format".to_owned(), false),
@@ -465,7 +479,7 @@ impl<'a> Choice<'a> {
     }
 }
 
-/// Describes the changes of `log` that are later than its windows and than `choice`. Fails if a hole cuts them off.
+/// Describes the changes of `log` that are later than its windows and than `choice`. Fails if some of them are missing.
 fn rest_of_log(log: &Log, end: Option<&LogEnd>, choice: &Choice) -> Result<Option<Newer>> {
     let reached = end.map_or(choice.ts, |end| end.ts.max(choice.ts));
     if let Some(hole) = log.holes().into_iter().find(|hole| hole.times.to > reached) {
@@ -484,17 +498,38 @@ fn rest_of_log(log: &Log, end: Option<&LogEnd>, choice: &Choice) -> Result<Optio
             ts,
         });
     }
+    if let Some(error) = log.tracks.iter().find_map(|track| track.missing_end(reached)) {
+        return Err(Error::NotLatest {
+            reason: format!("the log may be longer than its files show ({error})"),
+            ts: choice.ts,
+        });
+    }
     let (location, confirmed) = (&log.directory.location, log.confirmed());
     Ok((confirmed > reached).then(|| Newer {
         reason: format!(
             "{location} has changes until {}, but no backup leads to them",
             log::time(&log.clock, confirmed)
         ),
-        // Otherwise the log has stopped while the backup was running, and no file is lost.
-        is_fatal: choice
-            .backup
-            .header
-            .as_ref()
-            .is_none_or(|header| Ts(header.finished_ts) <= confirmed),
+        is_fatal: true,
     }))
+}
+
+/// Describes the changes after `reached` that one track has, although the other one has ended. The tracks take turns, so one more
+/// segment is normal. Only a statement shows that the shorter track has stalled, and has not lost its end.
+fn longer_track(log: &Log, reached: Ts) -> Option<Newer> {
+    let end_of = |track: &Track| track.last().map_or(Ts(0), |last| last.to);
+    let shorter = log.tracks.iter().min_by_key(|track| end_of(track))?;
+    let longer = log.tracks.iter().max_by_key(|track| end_of(track))?;
+    let end = end_of(shorter).max(reached);
+    let later = Vec::from_iter(longer.segments.iter().filter(|name| name.to > end));
+    let is_behind = later.iter().filter(|name| name.from >= end_of(shorter)).count() > 1;
+    (is_behind && later.iter().any(|name| name.files > 0)).then(|| Newer {
+        reason: format!(
+            "{} has changes until {}, but {} ends earlier",
+            longer.directory.location,
+            log::time(&log.clock, end_of(longer)),
+            shorter.directory.location
+        ),
+        is_fatal: !shorter.stated.is_required(),
+    })
 }

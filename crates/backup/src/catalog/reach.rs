@@ -109,6 +109,7 @@ mod tests {
             files: segments.iter().map(SegmentName::to_string).collect(),
             segments,
             is_end_known: true,
+            stated: Default::default(),
         };
         let [pruned, _] = track.files_up_to(before.start);
         track.segments.retain(|name| !pruned.contains(&name.to_string()));

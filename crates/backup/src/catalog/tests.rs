@@ -1,6 +1,7 @@
 //! Finds the points of made-up backups. All times are in days, and a log of N days ends just before day N.
 
 pub mod fixture;
+mod losses;
 
 use std::fs;
 use std::time::Duration;
@@ -98,7 +99,14 @@ async fn a_damaged_newer_backup_fails_latest_with_a_timestamp_that_works() {
         must_fail(&backups.latest("").await, &[reason, &format!("--to-time {}", ts(1))]);
         assert_eq!(backups.at("", 1).await, "mon");
         backups.add_log("log", 4);
-        assert!(backups.latest("").await.starts_with("mon + log"));
+        assert_eq!(backups.at("", 3).await, "mon + log");
+        let latest = backups.latest("").await;
+        // The log has passed the damaged backup, but only a manifest can show that.
+        if file.ends_with(MANIFEST) {
+            must_fail(&latest, &[reason, &format!("--to-time {}", ts(4).0 - 1)]);
+        } else {
+            assert_eq!(latest, "mon + log");
+        }
     }
 }
 

@@ -1,4 +1,4 @@
-//! Reads every file of a backup, or of all backups and logs at a location.
+//! Reads every file of a backup, or of all backups and logs at a location, and checks that they add up to a restorable point.
 
 use std::collections::BTreeSet;
 
@@ -6,7 +6,7 @@ use futures::{Stream, StreamExt, stream};
 
 use super::{Catalog, FILES_AT_ONCE};
 use crate::directory::Directory;
-use crate::log::{self, LogSummary};
+use crate::log::{self, Log, LogSummary};
 use crate::migrate::newest_ts;
 use crate::stored::{Backup, verify_file};
 use crate::summary::{MANIFEST, Summary};
@@ -25,13 +25,15 @@ pub enum Verified {
     Unreadable(Error),
     /// One of several backups has not finished, and may still be running.
     Unfinished,
+    /// All files of a directory are valid, but they do not restore its latest point.
+    Unrestorable(Error),
 }
 
 impl Verified {
     pub fn errors(&self) -> &[Error] {
         match self {
             Verified::Backup(_, errors) | Verified::Log(LogSummary { errors, .. }) => errors,
-            Verified::Unreadable(error) => std::slice::from_ref(error),
+            Verified::Unreadable(error) | Verified::Unrestorable(error) => std::slice::from_ref(error),
             Verified::Unfinished => &[],
         }
     }
@@ -50,7 +52,15 @@ impl Verified {
 pub async fn verify_all(location: &Location, options: &ReadOptions, report: Report<'_>) -> Result<Vec<(Location, Verified)>> {
     let only = |verified| Ok(vec![(location.clone(), verified)]);
     if let Some(log) = verify_log(location, report).await? {
-        return only(log);
+        let is_valid = log.errors().is_empty();
+        let mut results = vec![(location.clone(), log)];
+        if is_valid && !has_window(location, options).await? {
+            let error = Error::NoWindow {
+                location: location.to_string(),
+            };
+            results.push((location.join(".."), Verified::Unrestorable(error)));
+        }
+        return Ok(results);
     }
     let catalogs = match Catalog::discover(location, options).await {
         Ok(catalogs) => catalogs,
@@ -65,7 +75,8 @@ pub async fn verify_all(location: &Location, options: &ReadOptions, report: Repo
         .flat_map(|catalog| &catalog.backups)
         .any(|entry| entry.summary.is_ok());
     let (mut results, mut valid) = (Vec::new(), BTreeSet::new());
-    for catalog in catalogs {
+    for mut catalog in catalogs {
+        let (unrestorable, first) = (catalog.check_latest().await?, results.len());
         for entry in catalog.backups {
             let verified = match entry.summary {
                 Err(Error::Incomplete { .. }) if has_finished => Verified::Unfinished,
@@ -82,6 +93,10 @@ pub async fn verify_all(location: &Location, options: &ReadOptions, report: Repo
         }
         if let Some(location) = catalog.log.map(|log| log.directory.location) {
             results.extend(verify_log(&location, report).await?.map(|verified| (location, verified)));
+        }
+        // A bad file explains more than its consequence does.
+        if results[first..].iter().all(|(_, verified)| verified.errors().is_empty()) {
+            results.extend(unrestorable.map(|error| (catalog.directory.location, Verified::Unrestorable(error))));
         }
     }
     Ok(results)
@@ -154,6 +169,14 @@ async fn run_checks(
         progress.advance(bytes, bytes, report);
     }
     Ok((summary, bad_files))
+}
+
+/// Returns true if the log at `location` continues one of the backups next to it.
+async fn has_window(location: &Location, options: &ReadOptions) -> Result<bool> {
+    let log = Log::read(Directory::open(location.clone())?).await?;
+    let mut catalog = Catalog::read(&location.join(".."), options).await?;
+    catalog.check_files_exist(&|_| {}).await;
+    Ok(log.is_some_and(|log| !log.windows(&catalog.backups).is_empty()))
 }
 
 /// Returns `None` if `location` is not a log.

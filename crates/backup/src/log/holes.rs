@@ -25,7 +25,7 @@ impl Hole {
     }
 }
 
-/// `whole` ascends by start. `end` is the end of the last segment, even if that one lacks a change file.
+/// `whole` ascends by start. `end` is the end of the last segment, even if that one is missing or lacks a change file.
 pub fn find(whole: &[SegmentName], end: Ts, data: &'static str) -> Vec<Hole> {
     let Some(mut covered) = whole.first().map(|name| name.to) else {
         return Vec::new();

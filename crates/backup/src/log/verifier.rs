@@ -2,13 +2,16 @@
 //! stores do it.
 
 use base::Ts;
+use futures::{StreamExt, TryStreamExt};
 use proto::ferrite_backup::{Contents, DataFile};
 
 use super::changes;
 use crate::blocking::unblock;
 use crate::directory::Directory;
 use crate::error::Defect;
-use crate::{Result, span, stored};
+use crate::migrate::newest_ts;
+use crate::stored::{self, Backup};
+use crate::{Progress, Report, Result, span};
 
 pub trait Verifier {
     /// The number of files that keeps it busy.
@@ -20,6 +23,25 @@ pub trait Verifier {
 
 /// Downloads the files to this process.
 pub struct Local;
+
+/// Checks every pair in the sections with these `numbers`, and stops at the first defect.
+pub async fn verify_sections(backup: &Backup, numbers: Vec<usize>, verifier: &impl Verifier, report: Report<'_>) -> Result<()> {
+    let mut progress = Progress::start("verify", backup.totals().bytes, report);
+    let checks = backup.files_of(numbers).map(async |found| {
+        let (directory, span, file) = found?;
+        let contents = Contents {
+            span: Some(span),
+            ts: newest_ts(&backup.manifest).0,
+            changes_after_ts: None,
+        };
+        verifier.verify(&directory, &file, contents).await.map(|()| file.bytes)
+    });
+    let mut checks = checks.buffer_unordered(verifier.concurrency());
+    while let Some(bytes) = checks.try_next().await? {
+        progress.advance(bytes, bytes, report);
+    }
+    Ok(())
+}
 
 impl Verifier for Local {
     fn concurrency(&self) -> usize {

@@ -26,7 +26,7 @@ pub struct LogSummary {
     pub errors: Vec<Error>,
 }
 
-/// Checks the files of the log at `location`, and that no segment is missing between them. Returns `None` if it is not a log.
+/// Checks the files of the log at `location`, and that no segment is missing. Returns `None` if it is not a log.
 pub async fn verify(location: &Location, report: Report<'_>) -> Result<Option<LogSummary>> {
     let Some(log) = Log::read(Directory::open(location.clone())?).await? else {
         return Ok(None);
@@ -39,6 +39,10 @@ pub async fn verify_after(mut log: Log, ts: Ts, verifier: &impl Verifier, report
     let is_new = |name: &&SegmentName| name.to > ts;
     let mut summary = LogSummary::default();
     summary.errors.extend(log.clock_error.take());
+    match super::read_tenants(&log.directory, log.ownership.branch()).await {
+        Err(error) if error.is_bad_backup() => summary.errors.push(error),
+        read => drop(read?),
+    }
     let total = log
         .tracks
         .iter()
@@ -107,6 +111,11 @@ fn missing_files(track: &Track, ts: Ts, clock: &ClockMap) -> Vec<Error> {
                 .filter(|_| name.to > ts && !is_replaced())
                 .map(|file| track.directory.show(&file)),
         );
+    }
+    if let Some(Error::Missing { path }) = track.missing_end(ts)
+        && !paths.contains(&path)
+    {
+        paths.push(path);
     }
     for hole in track
         .holes()

@@ -24,6 +24,19 @@ pub fn backups(decisions: &mut [Decision], log: Option<&Log>, oldest: Ts) {
     keep_needed(decisions);
 }
 
+/// The log that has reached `end` may only be unmounted. Any backup before that may be its base, until a newer one replaces it.
+pub fn keep_bases_of_lost_log(decisions: &mut [Decision], end: Ts, oldest: Ts) {
+    let mut backups = decisions.iter().filter_map(restorable_here);
+    if end < oldest && backups.any(|header| Ts(header.snapshot_ts) >= end) {
+        return;
+    }
+    for decision in decisions {
+        if restorable_here(decision).is_some_and(|header| (1..=end.0).contains(&header.finished_ts)) {
+            decision.keep(Verdict::KeepWindow);
+        }
+    }
+}
+
 /// Keeps the log from the oldest kept backup that it continues. If there is none, one may be starting, so `fallback` applies.
 pub fn trim(log: Log, is_link: bool, decisions: &[Decision], fallback: Ts) -> LogDecision {
     let kept = decisions.iter().filter(|decision| decision.is_kept());
@@ -126,6 +139,6 @@ fn keep_needed(decisions: &mut [Decision]) {
     }
 }
 
-fn restorable_here(decision: &Decision) -> Option<&Manifest> {
+pub fn restorable_here(decision: &Decision) -> Option<&Manifest> {
     decision.entry.restorable_header().filter(|_| decision.place == Place::Here)
 }

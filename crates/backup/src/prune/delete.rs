@@ -18,7 +18,7 @@ use crate::log::FileSet;
 use crate::ownership::Ownership;
 use crate::stored::Entry;
 use crate::summary::{MANIFEST, STARTED};
-use crate::{Error, Progress, ReadOptions, Report, Result, hold, sections};
+use crate::{Error, Progress, ReadOptions, Report, Result, hold, increments, sections};
 
 /// Each step reports progress.
 const FILES_PER_STEP: usize = 16 * 1024;
@@ -29,8 +29,7 @@ const FILES_PER_STEP: usize = 16 * 1024;
 pub async fn apply(plan: &Plan, report: Report<'_>) -> Result<()> {
     // The newest backups may be those of a copy of the cluster.
     if Ownership::read(&plan.directory).await?.is_disputed() {
-        let location = plan.directory.location.to_string();
-        return Err(Error::Disputed { location });
+        return Err(plan.disputed());
     }
     if plan.decisions.iter().all(Decision::is_kept) && plan.log.as_ref().is_none_or(|log| log.files() == 0) {
         return Ok(());
@@ -142,6 +141,9 @@ async fn delete_backup(entry: &Entry, id: &str, now: WallTime, report: Report<'_
     if hold::is_held(&files, id, now) {
         return Err(changed(directory, format!("{} is being restored", entry.location)));
     }
+    if increments::is_base(directory, &files, id).await? {
+        return Err(changed(directory, format!("{} has a new increment", entry.location)));
+    }
     files.retain(|name| name.starts_with(&prefix));
     delete_files(directory, &FileSet::from_iter(files), report).await?;
     sections::delete(directory, &prefix, report).await?;
@@ -173,7 +175,7 @@ async fn delete_files(directory: &Directory, files: &FileSet, report: Report<'_>
     directory.check_deleted(files.names().find(|name| left.contains(name)).as_deref())
 }
 
-fn changed(directory: &Directory, reason: String) -> Error {
+pub fn changed(directory: &Directory, reason: String) -> Error {
     let location = directory.location.to_string();
     Error::Changed { location, reason }
 }

@@ -1,4 +1,4 @@
-//! Judges each backup of a catalog on its own: by its age, its holds, and the bases and links that it needs.
+//! Judges each backup of a catalog on its own: by its age, its holds, its increments elsewhere, and the bases and links that it needs.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -11,7 +11,7 @@ use crate::blocking::unblock;
 use crate::directory::Directory;
 use crate::log::{self, Log};
 use crate::stored::{Backup, Entry};
-use crate::{Result, hold, migrate, sections};
+use crate::{Result, hold, increments, migrate, sections};
 
 /// The backups that are stored in the directory itself.
 #[derive(Default)]
@@ -127,8 +127,12 @@ async fn judge(parent: &Directory, entry: &Entry, place: Place, keep: Duration, 
     if snapshot_age < keep || may_be_running {
         return Ok(Verdict::KeepRecent);
     }
-    if hold::is_held(&entry.directory.names().await?.files, id, now) {
+    let files = entry.directory.names().await?.files;
+    if hold::is_held(&files, id, now) {
         return Ok(Verdict::KeepRestore);
+    }
+    if increments::is_base(&entry.directory, &files, id).await? {
+        return Ok(Verdict::KeepBase);
     }
     // It lies in the directory of a schedule, whose log may continue it. A prune of that directory decides.
     let may_be_schedule = entry.may_have_directories && entry.location != parent.location;

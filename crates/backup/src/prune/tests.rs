@@ -1,5 +1,7 @@
 //! Prunes local directories of made-up backups. All times are in days.
 
+mod verification;
+
 use std::fs::{self, File};
 use std::os::unix::fs::symlink;
 use std::time::UNIX_EPOCH;
@@ -86,7 +88,7 @@ async fn the_targets_of_links_inside_a_kept_backup_are_kept() {
     backups.link("3/3_0.data", "../2/2_0.data");
     backups.link("1/1_0.data", "../2/2_0.data");
     assert_eq!(backups.prune().await, [Delete, KeepLink, KeepLink, KeepLatest]);
-    assert_eq!(fs::read(backups.path("4/4_0.data")).unwrap(), b"data");
+    assert!(backups.path("4/4_0.data").is_file());
 }
 
 #[tokio::test]

@@ -11,10 +11,13 @@ use super::{fields, log, progress_bars};
 use crate::output::{Field, Output};
 
 pub async fn list(out: &mut Output<impl Write>, (location, options): &(Location, ReadOptions)) -> Result<bool> {
-    let catalogs = Catalog::discover(location, options).await?;
+    let mut catalogs = Catalog::discover(location, options).await?;
     if catalogs.iter().all(Catalog::is_empty) {
         eprintln!("no backups in {location}");
         return Ok(false);
+    }
+    for catalog in &mut catalogs {
+        catalog.check_files_exist(&progress_bars()).await;
     }
     let rows = Vec::from_iter(
         catalogs
@@ -24,9 +27,12 @@ pub async fn list(out: &mut Output<impl Write>, (location, options): &(Location,
     );
     let has_backups = !rows.is_empty();
     out.table(rows)?;
-    for catalog in &catalogs {
+    for catalog in &mut catalogs {
         if let Some(windows) = catalog.windows().await? {
             log::print_windows(out, &windows)?;
+        }
+        if let Some(error) = catalog.check_latest().await? {
+            eprintln!("warning: a restore from {} would fail: {error}", catalog.location());
         }
     }
     Ok(has_backups)
@@ -39,7 +45,7 @@ pub async fn verify(out: &mut Output<impl Write>, (location, options): &(Locatio
         let mut fields = match verified {
             Verified::Backup(summary, _) => fields(out, summary),
             Verified::Log(summary) => log::describe_verified(out, location, summary),
-            Verified::Unreadable(_) => vec![("location", location.to_string().into())],
+            Verified::Unreadable(_) | Verified::Unrestorable(_) => vec![("location", location.to_string().into())],
             Verified::Unfinished => {
                 eprintln!("warning: {location} has not finished, and was not verified");
                 continue;

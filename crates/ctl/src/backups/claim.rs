@@ -14,8 +14,9 @@ use crate::output::Output;
 
 /// Make this cluster the only one that may write to a directory of backups.
 ///
-/// Run it in the original after a copy of the cluster has written there, or after a rollback of all disks. A schedule and
-/// `backup follow` claim a new directory by themselves. See docs/operate/recover/copied-cluster.md.
+/// Run it in the original after a copy of the cluster has written there, after a rollback of all disks, or after you have
+/// deleted a local directory or its log. A schedule and `backup follow` claim a new directory by themselves.
+/// See docs/operate/recover/copied-cluster.md.
 #[derive(Debug, clap::Args)]
 pub struct ClaimArgs {
     /// The directory that contains the backups. For a schedule, it ends with the schedule's name.

@@ -15,8 +15,8 @@ use crate::output::{Field, Output, clock_time};
 
 /// Delete the old backups in a directory; exit code 1 if it has no backups. Needs no cluster.
 ///
-/// A backup is deleted only if a newer one of the same cluster and key range has all its files, and no kept backup is based on
-/// it. Increments in other directories are not seen. With a log, every time within --keep stays restorable.
+/// A backup is deleted only if a newer one of the same cluster and key range has been verified, and no kept backup is based on
+/// it. With a log, every time within --keep stays restorable.
 #[derive(Debug, clap::Args)]
 pub struct PruneArgs {
     /// The directory or prefix that contains the backups.
@@ -26,7 +26,7 @@ pub struct PruneArgs {
     /// Keep the backups that are younger than this, such as 14d.
     #[arg(long, value_name = "SPAN", value_parser = str::parse::<TimeSpan>)]
     keep: TimeSpan,
-    /// Only print what would be deleted.
+    /// Only print what would be deleted, and verify nothing.
     #[arg(long)]
     dry_run: bool,
     /// Confirm the deletion.

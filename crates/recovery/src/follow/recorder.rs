@@ -2,6 +2,7 @@
 
 mod fallback;
 mod ranges;
+mod reach;
 mod rounds;
 
 use std::cell::Cell;
@@ -19,6 +20,7 @@ use proto::keyspacepb::KeyspaceMeta;
 
 use self::fallback::Fallback;
 use self::ranges::{Bridge, Recopy};
+use self::reach::Reach;
 use super::divided::Coordinator;
 use super::session::Session;
 use super::spans::SpanSet;
@@ -95,6 +97,7 @@ pub(super) struct Recorder<'a> {
     end_files: Vec<String>,
     /// The last segment, if it is idle.
     idle: Option<SegmentName>,
+    reach: Reach,
     keyspaces: Vec<KeyspaceMeta>,
 }
 
@@ -161,6 +164,7 @@ impl<'a> Recorder<'a> {
             spent: None,
             end_files: last.map(SegmentName::all_files).unwrap_or_default(),
             idle: None,
+            reach: Reach::new(track)?,
             keyspaces: Vec::new(),
         };
         recorder.add_standbys(found.active);
@@ -390,6 +394,7 @@ impl<'a> Recorder<'a> {
         track.directory.create_message(&name.to_string(), &segment).await?;
         // The directory may have been replaced since the first check.
         destination.confirm_files(track, &self.end_files).await?;
+        self.reach.extend(self.session.follower.cluster, &name).await?;
 
         let position = self.position.get();
         self.position.set(Position {
@@ -407,7 +412,8 @@ impl<'a> Recorder<'a> {
             self.announced = None;
         }
         self.end_files = name.all_files();
-        if let Some(replaced) = replaced {
+        // The other track may have written changes meanwhile.
+        if let Some(replaced) = replaced.filter(|_| self.reach.has_all_changes(self.session)) {
             track.directory.discard(&replaced.to_string()).await;
         }
         self.idle = (name.kind == SegmentKind::Idle).then_some(name);
@@ -417,9 +423,13 @@ impl<'a> Recorder<'a> {
     /// Returns the name of the next segment, and the idle segment that it replaces.
     fn name_segment(&mut self, segment: &LogSegment) -> (SegmentName, Option<SegmentName>) {
         let position = self.position.get();
+        let (is_empty, changed_until) = (*segment == LogSegment::default(), &self.session.changed_until);
+        if !is_empty {
+            changed_until.set(changed_until.get().max(self.checkpoint));
+        }
         let kind = if !segment.gaps.is_empty() {
             SegmentKind::Gaps
-        } else if *segment == LogSegment::default() && position.can_have_base {
+        } else if is_empty && position.can_have_base && self.reach.has_all_changes(self.session) {
             SegmentKind::Idle
         } else {
             SegmentKind::Plain

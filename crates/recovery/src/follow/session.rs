@@ -17,7 +17,7 @@ use super::{Follower, Notice, is_final, standby};
 use crate::follower::RESTART_PAUSE;
 use crate::gc_hold::{GcHold, Scope};
 use crate::lease::{Describe, Lease};
-use crate::owner::{Owner, place_of};
+use crate::owner::{Owner, mounts, place_of};
 
 const BARRIER_INTERVAL: Duration = Duration::from_secs(10);
 /// How long GC waits for a log that has disappeared, in case its file system is mounted again.
@@ -38,6 +38,8 @@ pub(super) struct Session<'a> {
     lost_log: RefCell<Option<(String, MonoTime)>>,
     /// One for each track.
     pub positions: Vec<Cell<Position>>,
+    /// The end of the latest segment of any track that may not be empty.
+    pub changed_until: Cell<Ts>,
     /// When the first base that leads to the end of the log had finished.
     pub base_ts: Cell<Option<Ts>>,
     /// The gaps of all tracks that may contain the end of the log, merged and in ascending order.
@@ -74,6 +76,7 @@ impl<'a> Session<'a> {
             log_id: RefCell::default(),
             lost_log: RefCell::default(),
             positions: vec![Cell::default(); destination.header.spans.len()],
+            changed_until: Cell::default(),
             base_ts: Cell::new(None),
             gaps: RefCell::default(),
             log_error: RefCell::default(),
@@ -88,7 +91,10 @@ impl<'a> Session<'a> {
                 return false;
             }
             self.log_error.replace(Some(error.describe()));
-            if matches!(error, Error::LogLost { .. } | Error::CannotFollow { .. }) {
+            if matches!(
+                error,
+                Error::LogLost { .. } | Error::NotMounted { .. } | Error::CannotFollow { .. }
+            ) {
                 self.set_recoverable(Ts(0));
                 self.base_error.replace(Some(error.describe()));
             }
@@ -102,7 +108,10 @@ impl<'a> Session<'a> {
     }
 
     async fn attempt(&self) -> Result<()> {
+        let (cluster, parent) = (self.follower.cluster, &self.destination.parent);
+        mounts::check_log(cluster, parent).await?;
         let (id, owner) = self.destination.prepare().await?;
+        mounts::remember_log(cluster, parent).await?;
         self.switch_to(id).await?;
         self.positions.iter().for_each(|position| position.set(Position::default()));
         loop {
@@ -168,6 +177,8 @@ impl<'a> Session<'a> {
                 .await;
         }
         self.base_ts.set(None);
+        self.changed_until
+            .set(ends.iter().flatten().map(|last| last.to).max().unwrap_or_default());
         self.load_gaps(log, ends.iter().flatten().map(|last| last.confirmed).min())
             .await?;
         let mut recorders = Vec::new();

@@ -6,7 +6,7 @@ use backup::ownership::{Branch, Ownership, Record, Term};
 use backup::{Location, Result, log};
 use base::{Ts, runtime};
 
-use super::{Authors, Owner, Ticket, marks};
+use super::{Authors, Owner, Ticket, marks, mounts};
 use crate::Connections;
 
 /// What a claim changes.
@@ -25,10 +25,12 @@ pub async fn plan_claim(connections: &Connections, location: &Location) -> Resul
     Ok(plan(connections, &Directory::open(location.clone())?).await?.0)
 }
 
-/// Makes this cluster the only one that may write to `location`, and ends a dispute. Repeating it is harmless.
+/// Makes this cluster the only one that may write to `location`, and ends a dispute. It also accepts that the cluster's earlier
+/// files there are gone. Repeating it is harmless.
 pub async fn claim(connections: &Connections, location: &Location) -> Result<Takeover> {
     let directory = Directory::open(location.clone())?;
     let takeover = take_over(connections, &directory).await?;
+    mounts::forget_lost_log(connections, &directory).await?;
     // From here on, no backup of a copy can finish unless it is listed.
     Authors::read(connections, location).await?.record(&directory).await?;
     Ok(takeover)
@@ -38,7 +40,10 @@ async fn take_over(connections: &Connections, directory: &Directory) -> Result<T
     let (takeover, found) = plan(connections, directory).await?;
     let previous = found.term().unwrap_or_default();
     match takeover {
-        Takeover::Uncontested => return Owner::open(connections, directory).await?.confirm().await.map(|()| takeover),
+        Takeover::Uncontested => {
+            let owner = Owner::checked(connections, directory, &found).await?;
+            return owner.confirm().await.map(|()| takeover);
+        }
         // This moves the fork to the present.
         Takeover::Exclusive => Owner::new(connections, directory, previous)?.confirm().await?,
         Takeover::Fork(_) => {}

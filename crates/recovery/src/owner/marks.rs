@@ -92,7 +92,7 @@ async fn read_lineage(connections: &Connections) -> Result<(Marks, i64)> {
 }
 
 /// Also returns the revision of the key's last change, or zero if it is absent.
-async fn read(connections: &Connections, key: &str) -> Result<(Marks, i64)> {
+pub(super) async fn read(connections: &Connections, key: &str) -> Result<(Marks, i64)> {
     let request = RangeRequest {
         key: key.to_owned().into(),
         ..RangeRequest::default()

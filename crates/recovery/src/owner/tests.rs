@@ -145,6 +145,27 @@ async fn a_moved_cluster_writes_only_after_a_confirmation() {
     pair.write(&pair.copy).await.unwrap();
 }
 
+#[tokio::test]
+async fn an_empty_mount_point_is_used_only_after_a_claim() {
+    let pair = Pair::new().await;
+    let (path, away) = (pair.directory.local_path().unwrap(), tempfile::tempdir().unwrap());
+    let [records, hidden] = [&*path, away.path()].map(|path| path.join(ownership::DIRECTORY));
+    std::fs::rename(&records, &hidden).unwrap();
+    assert!(matches!(pair.write(&pair.original).await, Err(Error::NotMounted { .. })));
+    assert_eq!(std::fs::read_dir(&path).unwrap().count(), 0);
+    std::fs::rename(&hidden, &records).unwrap();
+    pair.write(&pair.original).await.unwrap();
+
+    // The log is a mount of its own.
+    mounts::remember_log(&pair.original, &pair.directory).await.unwrap();
+    let check_log = async || mounts::check_log(&pair.original, &pair.directory).await;
+    assert!(matches!(check_log().await, Err(Error::NotMounted { .. })));
+    std::fs::remove_dir_all(&records).unwrap();
+    pair.claim().await;
+    check_log().await.unwrap();
+    pair.write(&pair.original).await.unwrap();
+}
+
 #[test]
 fn a_recovery_of_pd_does_not_excuse_an_old_copy() {
     let at = |minutes: u64| Ts::compose(minutes * 60_000, 0).0;

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use backup::catalog::Cache;
 use backup::directory::Directory;
+use backup::log::verifier::Verifier;
 use backup::prune::{self, Verdict};
 use backup::sections::{self, Section};
 use backup::stored::Backup;
@@ -12,7 +13,7 @@ use backup::summary::MANIFEST;
 use backup::{envelope, span};
 use base::WallTime;
 use futures::TryStreamExt;
-use proto::ferrite_backup::{self, Base, DataFile, Family, Manifest, Piece, Span};
+use proto::ferrite_backup::{self, Base, Contents, DataFile, Family, Manifest, Piece, Span};
 use storage::ApiVersion;
 
 use super::batches::{Batches, Mapping};
@@ -24,6 +25,19 @@ const DATA: &str = "shared.data";
 
 /// Each backup has its day as its name and its ID.
 struct Generated(tempfile::TempDir);
+
+/// The generated files have no pairs to read.
+struct Unread;
+
+impl Verifier for Unread {
+    fn concurrency(&self) -> usize {
+        1
+    }
+
+    async fn verify(&self, _: &Directory, _: &DataFile, _: Contents) -> Result<()> {
+        Ok(())
+    }
+}
 
 /// The first key of a file, in 36 bytes.
 fn key(file: usize) -> Bytes {
@@ -111,7 +125,11 @@ impl Generated {
 
     async fn prune(&self) -> Vec<Verdict> {
         let location = self.directory("").location;
-        let plan = prune::run(&location, Duration::ZERO, WallTime(1000), &|_| {}, async |_| {
+        let reader = prune::Reader {
+            verifier: &Unread,
+            has_read_latest: false,
+        };
+        let plan = prune::run_with(&location, Duration::ZERO, WallTime(1000), &reader, &|_| {}, async |_| {
             Ok::<_, Error>(())
         })
         .await;
@@ -181,6 +199,17 @@ async fn a_prune_relies_on_no_backup_that_lacks_a_file_of_a_section() {
         Vec::from_iter(backups.directory("1/SECTIONS/1_1").names().await.unwrap().files),
         [DATA]
     );
+}
+
+#[tokio::test]
+async fn latest_names_an_older_backup_if_a_section_of_the_chain_lacks_a_file() {
+    let backups = Generated::new();
+    for day in 1..=3 {
+        backups.add(day, day == 3, 4, 2).await;
+    }
+    fs::remove_file(backups.0.path().join("2/SECTIONS/2_1").join(DATA)).unwrap();
+    let found = backup::catalog::find(&backups.directory("").location, Target::Latest, &Selection::default()).await;
+    assert!(matches!(found, Err(Error::NotLatest { ts: base::Ts(1), .. })));
 }
 
 #[tokio::test]

@@ -3,11 +3,9 @@
 use std::cell::Cell;
 
 use backup::directory::Directory;
-use backup::log::verifier::{Local, Verifier};
-use backup::migrate::newest_ts;
+use backup::log::verifier::{Local, Verifier, verify_sections};
 use backup::stored::{Backup, verified_marker};
-use backup::{Error, Location, Progress, Report, Result, sections};
-use futures::{StreamExt, TryStreamExt};
+use backup::{Error, Location, Report, Result, sections};
 use proto::ferrite_backup::backup_store_client::BackupStoreClient;
 use proto::ferrite_backup::{CheckFileRequest, Contents, DataFile};
 use tokio::sync::Semaphore;
@@ -55,7 +53,7 @@ impl<'a> Stores<'a> {
         for (base, turn) in Backup::open_chain(increment).await?.into_iter().skip(1).zip(0..) {
             let turns = base.totals().stored_bytes.div_ceil(SHARE_BYTES).min(increments_max);
             let numbers = base.sections_to_reread(turn, turns).await?;
-            self.verify_sections(&base, numbers, report).await?;
+            verify_sections(&base, numbers, self, report).await?;
         }
         Ok(())
     }
@@ -63,27 +61,8 @@ impl<'a> Stores<'a> {
     /// Returns the backup's ID.
     async fn verify_files(&self, directory: &Directory, report: Report<'_>) -> Result<String> {
         let backup = Backup::read(directory.clone()).await?;
-        self.verify_sections(&backup, sections::numbers(&backup.manifest).collect(), report)
-            .await?;
+        verify_sections(&backup, sections::numbers(&backup.manifest).collect(), self, report).await?;
         Ok(backup.manifest.id)
-    }
-
-    async fn verify_sections(&self, backup: &Backup, numbers: Vec<usize>, report: Report<'_>) -> Result<()> {
-        let mut progress = Progress::start("verify", backup.totals().bytes, report);
-        let checks = backup.files_of(numbers).map(async |found| {
-            let (directory, span, file) = found?;
-            let contents = Contents {
-                span: Some(span),
-                ts: newest_ts(&backup.manifest).0,
-                changes_after_ts: None,
-            };
-            self.verify(&directory, &file, contents).await.map(|()| file.bytes)
-        });
-        let mut checks = checks.buffer_unordered(self.concurrency());
-        while let Some(bytes) = checks.try_next().await? {
-            progress.advance(bytes, bytes, report);
-        }
-        Ok(())
     }
 }
 

@@ -4,9 +4,12 @@ use std::fs;
 use std::path::PathBuf;
 
 use base::Ts;
-use proto::ferrite_backup::{Base, DataFile, LogHeader, Manifest, Piece, Span};
+use proto::ferrite_backup::{Base, LogHeader, Manifest, Piece, Span};
 
+use crate::directory::Directory;
+use crate::log::changes::{self, Change};
 use crate::log::name::{SegmentKind, SegmentName};
+use crate::log::{Log, TENANTS, name, stated};
 use crate::summary::MANIFEST;
 use crate::{Location, envelope};
 
@@ -17,6 +20,18 @@ pub struct Backups(pub tempfile::TempDir);
 
 pub fn ts(day: u64) -> Ts {
     Ts::compose(day * DAY_MS, 0)
+}
+
+/// The empty segment that ends on this day.
+pub fn segment(day: u64) -> SegmentName {
+    SegmentName {
+        from: ts(day - 1),
+        to: ts(day),
+        confirmed: Ts(ts(day).0 - 1),
+        id: "a".to_owned(),
+        files: 0,
+        kind: SegmentKind::Plain,
+    }
 }
 
 impl Backups {
@@ -44,12 +59,8 @@ impl Backups {
 
     /// Writes a backup whose ID is its day, with the file `DAY_0.data`. `base` is a day and a relative path.
     pub fn add_as(&self, marker: &str, name: &str, day: u64, base: Option<(u64, &str)>) {
-        let file = DataFile {
-            name: format!("{day}_0.data"),
-            size: 4,
-            ..DataFile::default()
-        };
-        self.write(&format!("{name}/{}", file.name), b"data");
+        let (file, content) = changes::encode(vec![Change::for_test("key", Some("value"), 1)], format!("{day}_0.data")).unwrap();
+        self.write(&format!("{name}/{}", file.name), &content);
         let manifest = Manifest {
             id: day.to_string(),
             snapshot_ts: ts(day).0,
@@ -73,6 +84,14 @@ impl Backups {
         self.add_as(MANIFEST, name, day, None);
     }
 
+    /// Damages a file, and keeps its size.
+    pub fn flip_bit(&self, name: &str) {
+        let mut content = fs::read(self.path(name)).unwrap();
+        let middle = content.len() / 2;
+        content[middle] ^= 1;
+        self.write(name, &content);
+    }
+
     /// Writes one segment for each day up to `end`.
     pub fn add_log(&self, name: &str, end: u64) {
         let header = LogHeader {
@@ -81,15 +100,19 @@ impl Backups {
         };
         self.write_message(&format!("{name}/LOG"), &header);
         for day in 1..=end {
-            let segment = SegmentName {
-                from: ts(day - 1),
-                to: ts(day),
-                confirmed: Ts(ts(day).0 - 1),
-                id: "a".to_owned(),
-                files: 0,
-                kind: SegmentKind::Plain,
-            };
-            self.write(&format!("{name}/txn/{segment}"), b"");
+            self.write_message(&format!("{name}/txn/{}", segment(day)), &());
+        }
+    }
+
+    /// States the segments of these days in each track of `log`.
+    pub async fn state(&self, days: std::ops::RangeInclusive<u64>) {
+        let directory = Directory::open(self.location("")).unwrap();
+        self.write_message(&format!("log/{TENANTS}{}", name::prefix(Ts(1))), &());
+        for track in &Log::open(&directory).await.unwrap().unwrap().tracks {
+            let mut writer = stated::Writer::new(track).unwrap();
+            for day in days.clone() {
+                writer.write(&segment(day)).await.unwrap();
+            }
         }
     }
 

@@ -158,6 +158,11 @@ async fn a_backup_of_many_regions_has_sections_and_continues_a_small_one() {
     must_succeed(&cluster, &["backup", "create", "--to", &large, "--base", &small]);
     assert_eq!(files(format!("{large}/SECTIONS"), "").len(), 1);
     must_succeed(&cluster, &["backup", "verify", &root]);
+    let data = files(files(format!("{large}/SECTIONS"), "").remove(0), ".data").remove(0);
+    let content = std::fs::read(&data).unwrap();
+    std::fs::remove_file(&data).unwrap();
+    assert_eq!(column(&cluster, &["backup", "list", &root], "state"), ["complete", "broken"]);
+    std::fs::write(&data, content).unwrap();
 
     clients.put_both("z", "3").await;
     must_succeed(&cluster, &["restore", "--from", &large, "--yes"]);

@@ -1,5 +1,7 @@
 //! The change log across breaks in history, lost files, remounts, disabled raw feeds and standbys.
 
+use backup::log::Log;
+use backup::log::name::SegmentKind;
 use base::WallTime;
 use proto::ferrite_backup::Job;
 use recovery::{Connections, Selection, breaks, lease};
@@ -122,12 +124,10 @@ async fn a_follower_heals_holes_rollbacks_and_remounts_and_keeps_its_job() {
     let job = running_job(&clients).await;
     let is_retrying = async || !running_job(&clients).await.retrying.is_empty();
     std::fs::rename(&url, &away).unwrap();
-    // A file in its place keeps the follower from healing before the alert is seen.
-    let is_blocked = std::fs::write(&url, "").is_ok();
-    wait_until("an alert", is_retrying).await;
-    if is_blocked {
-        std::fs::remove_file(&url).unwrap();
-    }
+    let is_waiting = async || running_job(&clients).await.retrying.contains("mount its storage");
+    wait_until("an alert", is_waiting).await;
+    assert!(!Path::new(&log).join("LOG").exists());
+    must_succeed(&cluster, &["backup", "claim", &url]);
     write(&clients, "key", "5").await;
     // An older copy of the first log returns. The follower may create its directory again between the two steps.
     let mut attempts = 0;
@@ -147,6 +147,48 @@ async fn a_follower_heals_holes_rollbacks_and_remounts_and_keeps_its_job() {
         clients.txn_pairs().await,
         pairs(&[("a-key", "2"), ("b-key", "6"), ("key", "6")])
     );
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn a_copy_of_a_running_log_restores_its_changes_or_names_what_it_lacks() {
+    let (cluster, backups) = (Cluster::one_short(&[]), Backups::new());
+    let (clients, url, copy) = (Clients::of(&cluster).await, backups.at("all"), backups.at("copy"));
+    let follower = follow_log(&cluster, &url, &[]);
+    must_catch_up(CONTINUOUS_BACKUP, &clients, &clients).await;
+    write(&clients, "key", "logged").await;
+    let directory = backup::directory::Directory::open(backup::Location::parse(&url).unwrap()).unwrap();
+    let is_idle = async || {
+        let tracks = Log::open(&directory).await.unwrap().unwrap().tracks;
+        let changed = tracks[0].segments.iter().rfind(|name| name.files > 0).map(|name| name.to);
+        tracks.iter().all(|track| {
+            let lasting = track.segments.iter().rfind(|name| name.kind != SegmentKind::Idle);
+            track.last() != lasting && lasting.map(|name| name.confirmed) >= changed && track.is_end_known
+        })
+    };
+    wait_until("an idle log", is_idle).await;
+    let statements = || files(format!("{url}/REACH"), "").len();
+    let before = statements();
+    must_catch_up(CONTINUOUS_BACKUP, &clients, &clients).await;
+    must_stop(follower);
+    assert_eq!(statements(), before);
+
+    // These are the files that a running follower replaces.
+    copy_directory(Path::new(&url), Path::new(&copy));
+    let idle = ["txn", "raw"].map(|track| files(format!("{copy}/log/{track}"), ".idle"));
+    let vanished = idle.into_iter().flatten().chain(files(format!("{copy}/OWNER"), ""));
+    vanished.for_each(|file| std::fs::remove_file(file).unwrap());
+    must_succeed(&cluster, &["backup", "verify", &copy]);
+    must_succeed(&cluster, &restore(&copy, "latest", &["--into-prefix", "copy-"]));
+    assert_eq!(clients.txn_pairs().await, pairs(&[("copy-key", "logged"), ("key", "logged")]));
+
+    std::fs::remove_file(files(format!("{copy}/log/txn"), ".segment").into_iter().max().unwrap()).unwrap();
+    must_fail(&cluster, &["backup", "verify", &copy], 1, "is missing");
+    must_fail(&cluster, &restore(&copy, "latest", &["--dry-run"]), 2, "--to-time");
+
+    // A follower that starts while the storage is not mounted writes nothing.
+    std::fs::rename(&url, backups.at("away")).unwrap();
+    must_fail(&cluster, &["backup", "follow", "--to", &url], 2, "mount its storage");
+    assert!(!Path::new(&url).exists());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]

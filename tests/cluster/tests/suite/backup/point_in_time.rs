@@ -125,6 +125,12 @@ async fn a_follower_outlives_its_stores_and_notices_a_lost_or_foreign_log() {
     cluster.nodes[1].kill();
 
     std::fs::rename(&url, backups.at("lost")).unwrap();
+    let has_error = |text: &str| {
+        let errors = column(&cluster, &["job"], "retrying");
+        errors.iter().filter_map(Value::as_str).any(|error| error.contains(text))
+    };
+    wait_until("an alert", async || has_error("mount its storage")).await;
+    must_succeed(&cluster, &["backup", "claim", &url]);
     clients.commit(&[("key", Some("1"))]).await;
     // The first time may precede the new base.
     must_catch_up(CONTINUOUS_BACKUP, &clients, &clients).await;
@@ -138,11 +144,7 @@ async fn a_follower_outlives_its_stores_and_notices_a_lost_or_foreign_log() {
     wait_until("another log", async || Path::new(&header).exists()).await;
     std::fs::copy(&header, backups.at("header")).unwrap();
     std::fs::rename(backups.at("header"), format!("{url}/log/LOG")).unwrap();
-    let is_rejected = |error: &Value| error.as_str().is_some_and(|error| error.contains("of other keys"));
-    wait_until("an error", async || {
-        column(&cluster, &["job"], "retrying").iter().any(is_rejected)
-    })
-    .await;
+    wait_until("an error", async || has_error("of other keys")).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
