@@ -18,6 +18,8 @@ use parking_lot::Mutex;
 
 use crate::process::Process;
 
+const HOLD_INTERVAL: Duration = Duration::from_millis(100);
+
 /// By path.
 pub type Objects = BTreeMap<String, Object>;
 
@@ -38,6 +40,8 @@ pub struct Bucket(Arc<Mutex<State>>);
 struct State {
     objects: Objects,
     fails_until: MonoTime,
+    /// The requests for data files in this directory wait.
+    held: Option<String>,
     /// With the paths of their directories.
     new_manifests: Vec<(String, Object)>,
 }
@@ -52,6 +56,17 @@ impl Bucket {
     pub fn take(&self, directory: &str) -> Objects {
         let prefix = format!("{directory}/");
         self.with(|objects| objects.extract_if(.., |path, _| path.starts_with(&prefix)).collect())
+    }
+
+    /// Stores a copy of an object, if it exists.
+    pub fn copy(&self, from: &str, to: &str) {
+        let state = &mut *self.0.lock();
+        if let Some(object) = state.objects.get(from).cloned() {
+            state.insert(Object {
+                path: to.into(),
+                ..object
+            });
+        }
     }
 
     /// Moves the objects below one directory to another.
@@ -71,6 +86,11 @@ impl Bucket {
         self.0.lock().fails_until = runtime::now() + span;
     }
 
+    /// Makes a backup to a directory last until the next call.
+    pub fn hold(&self, directory: Option<&str>) {
+        self.0.lock().held = directory.map(str::to_owned);
+    }
+
     pub fn is_failing(&self) -> bool {
         runtime::now() < self.0.lock().fails_until
     }
@@ -81,11 +101,15 @@ impl Bucket {
             store: "simulated",
             source: "503 Service Unavailable".into(),
         };
-        if !caller.transmit(|| format!("the request {method} {path}")).await || self.is_failing() {
+        let may_change = matches!(method, "PUT" | "DELETE");
+        if !caller.transmit(may_change, || format!("the request {method} {path}")).await || self.is_failing() {
             return Err(unavailable());
         }
+        while is_data_file(path.as_ref()) && self.0.lock().held.iter().any(|held| path.as_ref().starts_with(held)) {
+            runtime::sleep(HOLD_INTERVAL).await;
+        }
         let outcome = effect(&mut self.0.lock());
-        if !caller.transmit(|| format!("the response of {method} {path}")).await {
+        if !caller.transmit(false, || format!("the response of {method} {path}")).await {
             return Err(unavailable());
         }
         outcome
@@ -212,6 +236,10 @@ impl fmt::Display for Bucket {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("simulated bucket")
     }
+}
+
+pub fn is_data_file(path: &str) -> bool {
+    path.ends_with(".data")
 }
 
 /// Returns the objects below a directory, with their relative paths.

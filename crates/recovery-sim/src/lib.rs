@@ -8,10 +8,12 @@
 //! ```
 //!
 //! This starts a log backup, clones the cluster's disks, and points the clone at the same directory. It then restores the latest
-//! time into another cluster, kills that command after 40 of its messages, and repeats it. An application writes throughout.
+//! time into another cluster, kills that command after 40 of its messages, and repeats it. Applications read and write
+//! throughout.
 //!
 //! The model keeps every state that each cluster's keys have had, and what each job has reported as restorable. It requires that:
 //!
+//! - every read returns a state from that history, or an error that a job or a role explains;
 //! - a command that succeeds leaves a state from that history, as a client reads it;
 //! - any other command leaves the data as it was, or a job that its repetition finishes;
 //! - a command succeeds if its preconditions hold;
@@ -21,15 +23,18 @@
 //! |---|---|
 //! | `process`, `network`, `bucket` | The executor, and what connects its processes |
 //! | `store`, `servers` | A cluster's servers |
-//! | `step`, `shrink`, `shape` | Sequences, and the clusters that they run on. They are pure |
+//! | `step`, `pairs`, `shrink`, `shape` | Sequences, and the clusters that they run on. They are pure |
+//! | `guarantee` | The checks that have a name, and the cluster level that each needs |
 //! | `world` | Performs the steps, and checks their results |
 //! | `campaign` | Runs, sweeps and reports sequences |
 //!
-//! To add an action, list it in `step`, and perform it in `world`.
+//! To add an action, list it in `step`, give it a row in `pairs`, and perform it in `world`.
 
 mod bucket;
 mod campaign;
+mod guarantee;
 mod network;
+mod pairs;
 mod process;
 mod servers;
 mod shape;
@@ -40,6 +45,8 @@ pub mod store;
 mod tests;
 mod world;
 
-pub use self::campaign::{Run, sweep};
+pub use self::campaign::{Model, Run};
+pub use self::guarantee::Guarantee;
+pub use self::pairs::Pair;
 pub use self::step::{Action, Sequence, Step};
 pub use self::world::Counts;

@@ -5,9 +5,9 @@
 use std::process::ExitCode;
 
 use clap::Parser;
-use recovery_sim::{Action, Counts, Run, Sequence, sweep};
+use recovery_sim::{Action, Counts, Guarantee, Model, Pair, Run, Sequence};
 
-/// Checks backups, restores and standbys against a model, in random sequences
+/// Checks backups, restores and standbys against a model, in random sequences or in all pairs of operations
 #[derive(Parser)]
 struct Args {
     /// The seed of the first sequence
@@ -22,7 +22,22 @@ struct Args {
     /// Move the last interruption of the steps through all later messages of its command
     #[arg(long, requires = "replay")]
     sweep: bool,
-    /// Leave out the steps with these actions
+    /// Run every ordered pair of operations, with the second one at each interruption of the first
+    #[arg(long, conflicts_with_all = ["replay", "sequences"])]
+    pairs: bool,
+    /// Run only one of COUNT equal parts of the pairs, from 1/COUNT to COUNT/COUNT
+    #[arg(long, value_name = "PART/COUNT", value_parser = shard, default_value = "1/1", requires = "pairs")]
+    shard: (usize, usize),
+    /// Run only the pairs that have one of these actions
+    #[arg(long, value_name = "ACTIONS", value_delimiter = ',', requires = "pairs")]
+    with: Vec<Action>,
+    /// Try only every Nth interruption of a sweep or a pair
+    #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
+    stride: u32,
+    /// Do not report the violations of these guarantees, so that a known fault does not hide others
+    #[arg(long, value_name = "GUARANTEES", value_delimiter = ',')]
+    waive: Vec<Guarantee>,
+    /// Leave out the steps or pairs with these actions
     #[arg(long, value_name = "ACTIONS", value_delimiter = ',')]
     without: Vec<Action>,
     /// Enable an injected bug
@@ -51,7 +66,7 @@ fn main() -> ExitCode {
     }
     base::injected_bugs::inject(args.inject);
     let (mut counts, mut runs, mut failures) = (Counts::default(), 0, 0);
-    for run in (args.seed..).take(args.sequences as usize).flat_map(|seed| args.runs(seed)) {
+    for run in args.runs() {
         counts.merge(&run.counts);
         runs += 1;
         if args.verbose {
@@ -75,15 +90,46 @@ fn main() -> ExitCode {
 }
 
 impl Args {
-    fn runs(&self, seed: u64) -> Box<dyn Iterator<Item = Run>> {
-        let mut sequence = self.replay.clone().unwrap_or_else(|| Sequence::draw(seed));
-        sequence.0.retain(|step| !self.without.contains(&step.action));
+    fn runs(&self) -> Box<dyn Iterator<Item = Run> + '_> {
+        let model = Model {
+            waived: self.waive.iter().copied().collect(),
+        };
+        if self.pairs {
+            let pairs = self.selected_pairs();
+            println!("{} of {} pairs", pairs.len(), Pair::all(self.seed).count());
+            return Box::new(pairs.into_iter().flat_map(move |pair| model.pair(pair, self.stride as usize)));
+        }
+        let sequences = (self.seed..).take(self.sequences as usize).map(|seed| {
+            let mut sequence = self.replay.clone().unwrap_or_else(|| Sequence::draw(seed));
+            sequence.0.retain(|step| !self.without.contains(&step.action));
+            (seed, sequence)
+        });
         if self.sweep {
-            Box::new(sweep(seed, sequence, 1))
+            Box::new(sequences.flat_map(move |(seed, sequence)| model.sweep(seed, sequence, self.stride)))
         } else {
-            Box::new(std::iter::once(Run::replay(seed, sequence)))
+            Box::new(sequences.map(move |(seed, sequence)| model.replay(seed, sequence)))
         }
     }
+
+    fn selected_pairs(&self) -> Vec<Pair> {
+        let has_any =
+            |pair: &Pair, actions: &[Action]| actions.contains(&pair.first.action) || actions.contains(&pair.second.action);
+        let is_selected = |pair: &Pair| (self.with.is_empty() || has_any(pair, &self.with)) && !has_any(pair, &self.without);
+        let (part, count) = self.shard;
+        Pair::all(self.seed)
+            .filter(is_selected)
+            .skip(part - 1)
+            .step_by(count)
+            .collect()
+    }
+}
+
+fn shard(text: &str) -> Result<(usize, usize), &'static str> {
+    let numbers = text
+        .split_once('/')
+        .and_then(|(part, count)| part.parse().ok().zip(count.parse().ok()));
+    let valid = numbers.filter(|(part, count)| (1..=*count).contains(part));
+    valid.ok_or("expected a part and the number of parts, such as 1/4")
 }
 
 fn bug(name: &str) -> Result<&'static str, String> {

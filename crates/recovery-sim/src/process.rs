@@ -25,11 +25,19 @@ const START: MonoTime = MonoTime(1_000_000_000);
 const EPOCH_MS: u64 = 1_798_761_600_000;
 /// Far more than any sequence needs. It ends a busy loop, which no timeout can.
 const POLLS_MAX: u64 = 10_000_000;
+/// A trap after this many messages never closes, and records the [`Turning`] points instead.
+pub const NEVER: u32 = u32::MAX;
 
 thread_local!(static EXECUTOR: RefCell<Option<Rc<Executor>>> = const { RefCell::new(None) });
 
 /// A part that collects the coverage sites of a run.
 pub type Sites = Arc<Mutex<BTreeSet<&'static str>>>;
+
+/// A part that collects the *turning points* of a command: the numbers of its messages that may change something, and of its last one.
+///
+/// A kill anywhere between two of them leaves the same state. A pause just before one lets the command act on all that it has read.
+#[derive(Clone, Default)]
+pub struct Turning(Arc<Mutex<(BTreeSet<u32>, Option<u32>)>>);
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Process(usize);
@@ -49,7 +57,8 @@ pub struct Trapped {
 
 struct Trap {
     process: Process,
-    messages_left: u32,
+    passed: u32,
+    limit: u32,
     sender: oneshot::Sender<Trapped>,
 }
 
@@ -125,6 +134,20 @@ pub fn below(end: usize) -> usize {
     (runtime::random() % end as u64) as usize
 }
 
+impl Turning {
+    pub fn points(&self) -> Vec<u32> {
+        let (mut points, last) = self.0.lock().clone();
+        points.extend(last);
+        points.into_iter().collect()
+    }
+
+    fn on_message(&self, number: u32, may_change: bool) {
+        let (points, last) = &mut *self.0.lock();
+        points.extend(may_change.then_some(number));
+        *last = Some(number).max(*last);
+    }
+}
+
 impl Process {
     /// Creates a process that works for the cluster with this index.
     pub fn new(cluster: usize) -> Process {
@@ -189,14 +212,15 @@ impl Process {
         let (sender, receiver) = oneshot::channel();
         executor().trap.replace(Some(Trap {
             process: self,
-            messages_left: messages,
+            passed: 0,
+            limit: messages,
             sender,
         }));
         receiver
     }
 
     /// Carries a request of this process, or a response to it. Returns false if the message is lost.
-    pub async fn transmit(self, describe: impl Fn() -> String) -> bool {
+    pub async fn transmit(self, may_change: bool, describe: impl Fn() -> String) -> bool {
         tracing::debug!(
             ms = runtime::now().0 / 1_000_000,
             cluster = self.cluster(),
@@ -204,7 +228,7 @@ impl Process {
             "{}",
             describe()
         );
-        let is_delivered = match self.maybe_trap(describe) {
+        let is_delivered = match self.maybe_trap(may_change, describe) {
             Some(loss) => loss.await.is_err(),
             None => true,
         };
@@ -212,12 +236,17 @@ impl Process {
         is_delivered
     }
 
-    fn maybe_trap(self, describe: impl FnOnce() -> String) -> Option<oneshot::Receiver<()>> {
+    fn maybe_trap(self, may_change: bool, describe: impl FnOnce() -> String) -> Option<oneshot::Receiver<()>> {
         let is_due = |trap: &mut Trap| {
             let is_watched = self.update(|entry| !entry.is_dead && (trap.process == self || Some(trap.process) == entry.root));
-            let left = trap.messages_left.checked_sub(is_watched.into());
-            trap.messages_left = left.unwrap_or_default();
-            left.is_none()
+            if !is_watched || trap.sender.is_canceled() {
+                return false;
+            }
+            if let Some(turning) = runtime::simulated::<Turning>().filter(|_| trap.limit == NEVER) {
+                turning.on_message(trap.passed, may_change);
+            }
+            trap.passed += 1;
+            trap.passed > trap.limit
         };
         let trap = executor().trap.borrow_mut().take_if(is_due)?;
         let (loss, receiver) = oneshot::channel();
@@ -388,7 +417,7 @@ mod tests {
                 let timer = runtime::task(runtime::sleep(SECOND).map(|()| runtime::now()));
                 let mut delivered = Vec::new();
                 for number in 0..3 {
-                    delivered.push(Process::current().transmit(|| number.to_string()).await);
+                    delivered.push(Process::current().transmit(true, || number.to_string()).await);
                 }
                 (delivered, timer.await)
             });

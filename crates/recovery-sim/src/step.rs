@@ -12,27 +12,19 @@ use rand::{RngExt as _, SeedableRng as _};
 pub const ZONES: [&str; 2] = ["a", "b"];
 /// The directories below the destination. A schedule has the name of its directory.
 pub const DIRECTORIES: [&str; 2] = ["one", "two"];
+/// The value of [`Step::on`] that selects the standby of the standby.
+pub const ON_CHAINED: usize = 3;
+/// The values of [`Step::pick`] are below this.
+pub const PICKS: usize = 8;
 
 /// A sequence starts with one of these, so that its other steps have something to work on.
 const OPENINGS: &[Action] = &[Action::Follow, Action::Schedule, Action::Backup, Action::Standby];
-/// What can happen while a command is paused.
-const MEANWHILE: &[Action] = &[
-    Action::Restart,
-    Action::Outage,
-    Action::Split,
-    Action::Upgrade,
-    Action::Gc,
-    Action::Backup,
-    Action::Prune,
-    Action::Clone,
-    Action::Move,
-    Action::Tenant,
-];
-const FAULTS: [(Fault, &str); 4] = [
+const FAULTS: [(Fault, &str); 5] = [
     (Fault::Kill, "kill"),
     (Fault::Abandon, "abandon"),
     (Fault::Lose, "lose"),
     (Fault::Stall, "stall"),
+    (Fault::Pause, "pause"),
 ];
 
 struct Row {
@@ -64,6 +56,12 @@ actions! {
     Gc = ("gc", 2, 0),
     /// Deletes raw keys, or destroys transactional ones with their history.
     DeleteRange = ("delete-range", 2, 0),
+    /// Writes the first raw key and then the last one, both transactional ones together, and an etcd key.
+    Write = ("write", 3, 0),
+    /// A client dies at one step of a commit across regions, and leaves its locks.
+    Die = ("die", 4, 0),
+    /// The holder of a lock releases it, and another client acquires it.
+    Lock = ("lock", 3, 0),
     /// Starts a copy of a cluster's disks that cannot know that it is one.
     Clone = ("clone", 3, 0),
     /// Starts a copy at new addresses.
@@ -87,9 +85,13 @@ actions! {
     RestoreTs = ("restore-ts", 3, 350),
     RestoreClock = ("restore-clock", 2, 350),
     RestoreLatest = ("restore-latest", 4, 350),
+    /// Restores a zone of a backup under a longer prefix. On API V2, that is in a keyspace of its own.
+    RestoreTrial = ("restore-trial", 2, 250),
     Flashback = ("flashback", 3, 120),
     /// Starts or resumes a standby. After a promotion, it runs in the other direction.
     Standby = ("standby", 3, 500),
+    /// Starts or resumes a standby of the standby.
+    Chain = ("chain", 2, 500),
     StopStandby = ("stop-standby", 1, 100),
     SwitchOver = ("switch-over", 4, 600),
     /// Opens the source of an abandoned switchover again.
@@ -100,10 +102,21 @@ actions! {
     /// Changes a grant, a quota or the state of a keyspace.
     Tenant = ("tenant", 4, 12),
     RevokeCertificate = ("revoke-certificate", 2, 12),
+    /// Creates a keyspace with data.
+    AddKeyspace = ("add-keyspace", 2, 0),
+    /// Disables, archives and removes that keyspace.
+    RemoveKeyspace = ("remove-keyspace", 2, 20),
     /// The storage fails for a while.
     Outage = ("outage", 1, 0),
-    /// Loses or corrupts a file, or rolls a directory back.
-    Damage = ("damage", 2, 0),
+    LoseFile = ("lose-file", 1, 0),
+    CorruptFile = ("corrupt-file", 1, 0),
+    /// Deletes all backups of a directory, but not its log.
+    LoseBackups = ("lose-backups", 1, 0),
+    LoseDirectory = ("lose-directory", 1, 0),
+    /// A directory returns to the files that it had a moment ago.
+    RollBack = ("roll-back", 1, 0),
+    /// Lists a directory, and a little later copies the listed files that still exist.
+    CopyFiles = ("copy-files", 1, 0),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -116,8 +129,8 @@ pub enum Fault {
     Lose,
     /// Pauses the command until its lease has expired.
     Stall,
-    /// Pauses the command during another action.
-    Meanwhile(Action),
+    /// Pauses the command during the next step.
+    Pause,
 }
 
 /// A fault at a request before it has an effect, or at a response after it.
@@ -131,7 +144,7 @@ pub struct Interruption {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Step {
     pub action: Action,
-    /// 0 is the first cluster, 1 an unrelated one, and 2 the latest copy.
+    /// 0 is the first cluster, 1 an unrelated one or its standby, 2 the latest copy, and 3 the standby of the standby.
     pub on: usize,
     /// An index of `DIRECTORIES`.
     pub dir: usize,
@@ -146,7 +159,29 @@ pub struct Step {
 pub struct Sequence(pub Vec<Step>);
 
 impl Action {
-    fn is_of_standby(self) -> bool {
+    pub fn all() -> impl Iterator<Item = Action> {
+        ROWS.iter().map(|row| row.action)
+    }
+
+    pub fn can_be_interrupted(self) -> bool {
+        ROWS[self as usize].messages > 0
+    }
+
+    /// How many consecutive picks make it do different things, if it cannot be interrupted.
+    pub fn variants(self) -> usize {
+        match self {
+            Action::Die | Action::LoseFile | Action::CorruptFile => PICKS,
+            Action::DeleteRange => 2,
+            _ => 1,
+        }
+    }
+
+    /// Returns true for a restore or a flashback.
+    pub fn replaces_keys(self) -> bool {
+        (Action::Restore as usize..=Action::Flashback as usize).contains(&(self as usize))
+    }
+
+    pub fn is_of_standby(self) -> bool {
         (Action::Standby as usize..=Action::Advice as usize).contains(&(self as usize))
     }
 
@@ -169,16 +204,15 @@ impl Step {
 
     fn draw(action: Action, random: &mut SmallRng) -> Step {
         let messages = ROWS[action as usize].messages;
-        let meanwhile = Fault::Meanwhile(one_of(MEANWHILE, random));
-        let (plain, _) = one_of(&FAULTS, random);
+        let (any, _) = one_of(&FAULTS, random);
         Step {
             action,
-            on: one_of(&[0, 0, 0, 1, 2, 2], random),
+            on: one_of(&[0, 0, 0, 1, 2, 2, ON_CHAINED], random),
             dir: random.random_ratio(1, 6).into(),
             keys: one_of(&["", "", "", ZONES[0], ZONES[1]], random),
-            pick: random.random_range(0..8),
+            pick: random.random_range(0..PICKS),
             interruption: (messages > 0 && random.random_ratio(1, 2)).then(|| Interruption {
-                fault: one_of(&[plain, meanwhile], random),
+                fault: one_of(&[any, any, Fault::Pause], random),
                 at: random.random_range(0..messages),
             }),
         }
@@ -211,16 +245,7 @@ impl Sequence {
 
 impl fmt::Display for Fault {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Fault::Meanwhile(action) => action.name(),
-            _ => {
-                FAULTS
-                    .iter()
-                    .find(|(fault, _)| fault == self)
-                    .expect("every fault has a name")
-                    .1
-            }
-        })
+        f.write_str(FAULTS[*self as usize].1)
     }
 }
 
@@ -263,18 +288,15 @@ impl FromStr for Step {
         let mut step = Step::plain(parts.next().unwrap_or_default().parse()?);
         for part in parts {
             match (part.split_once('='), part.split_once('@')) {
-                (Some(("on", on @ ("0" | "1" | "2"))), _) => step.on = on.parse()?,
+                (Some(("on", on @ ("0" | "1" | "2" | "3"))), _) => step.on = on.parse()?,
                 (Some(("dir", dir @ ("0" | "1"))), _) => step.dir = dir.parse()?,
                 (Some(("pick", pick)), _) => step.pick = pick.parse()?,
                 (Some(("keys", keys)), _) => step.keys = ZONES.into_iter().find(|zone| *zone == keys).context("unknown keys")?,
                 (_, Some((name, at))) => {
-                    let fault = match FAULTS.iter().find(|row| row.1 == name) {
-                        Some((fault, _)) => *fault,
-                        None => Fault::Meanwhile(name.parse()?),
-                    };
+                    let (fault, _) = FAULTS.into_iter().find(|row| row.1 == name).context("unknown fault")?;
                     step.interruption = Some(Interruption { fault, at: at.parse()? });
                 }
-                _ => bail!("expected on=0|1|2, dir=0|1, pick=N, keys=a|b or FAULT@N instead of {part:?}"),
+                _ => bail!("expected on=0|1|2|3, dir=0|1, pick=N, keys=a|b or FAULT@N instead of {part:?}"),
             }
         }
         Ok(step)
@@ -300,7 +322,7 @@ mod tests {
 
     #[test]
     fn every_action_is_drawn_and_survives_its_text() {
-        let all = Sequence((0..200).flat_map(|seed| Sequence::draw(seed).0).collect());
+        let all = Sequence((0..400).flat_map(|seed| Sequence::draw(seed).0).collect());
         assert_eq!(all.to_string().parse::<Sequence>().unwrap(), all);
         assert!(ROWS.iter().all(|row| all.0.iter().any(|step| step.action == row.action)));
         for invalid in ["dance", "restore:keys=z", "restore:kill", "restore:dir=2", "restore:dance@1"] {

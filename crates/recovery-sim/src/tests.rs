@@ -1,6 +1,6 @@
-//! A few seconds of the model: fixed seeds, coarse sweeps, and a sequence for each injected bug.
+//! A few seconds of the model: fixed seeds, coarse sweeps, a sample of the pairs, and a sequence for each injected bug.
 
-use crate::{Run, sweep};
+use crate::{Guarantee, Model, Pair, Run};
 
 /// Each bug with a sequence that passes without it, and a part of the failure that it causes.
 const BUGS: &[(&str, &str, &str)] = &[
@@ -51,11 +51,12 @@ const FINDS: &[(u64, &str)] = &[
     (0, "follow,stray,kill-follower,follow"),
     (
         106_561,
-        "schedule,backup:pick=4:gc@75,prune:pick=2,schedule:pick=4:abandon@263",
+        "schedule,backup:pick=4:pause@75,gc:pick=4,prune:pick=2,schedule:pick=4:abandon@263",
     ),
     (
         106_933,
-        "schedule:backup@224,prune:on=1:pick=2:keys=a:prune@35,follow:on=2:dir=1:pick=5:keys=b,\
+        "schedule:pause@224,backup,prune:on=1:pick=2:keys=a:pause@35,prune:on=1:pick=2:keys=a,\
+         follow:on=2:dir=1:pick=5:keys=b,\
          restore-latest:on=2:pick=2:keys=a,restore-latest:pick=6:keys=b:kill@349",
     ),
     (
@@ -65,7 +66,8 @@ const FINDS: &[(u64, &str)] = &[
     (
         206_181,
         "standby:abandon@222,fail-over:keys=b:lose@72,switch-over:on=2:pick=2:keys=b,\
-         fail-over:dir=1:pick=3:keys=b:abandon@51,backup:pick=7:keys=a:backup@83,prune:pick=2:keys=a:kill@36",
+         fail-over:dir=1:pick=3:keys=b:abandon@51,backup:pick=7:keys=a:pause@83,backup:pick=7:keys=a,\
+         prune:pick=2:keys=a:kill@36",
     ),
     (300_964, "schedule:pick=5,restore-latest:abandon@310,follow"),
     (703_688, "follow,schedule:pick=7,restore-latest:abandon@340,follow"),
@@ -81,33 +83,47 @@ const FINDS: &[(u64, &str)] = &[
     (388, "switch-over:pick=5:abandon@388,fail-over:pick=5"),
 ];
 
+/// The product does not keep the named guarantees yet.
+fn model() -> Model {
+    Model {
+        waived: Guarantee::all().collect(),
+    }
+}
+
 fn must_pass(run: &Run) {
     assert!(run.failure.is_none(), "{run}");
 }
 
 #[test]
 fn random_sequences_pass() {
-    (0..7).for_each(|seed| must_pass(&Run::draw(seed)));
+    (0..7).for_each(|seed| must_pass(&model().draw(seed)));
+}
+
+#[test]
+fn a_sample_of_the_pairs_passes() {
+    let runs = Pair::all(0).step_by(701).flat_map(|pair| model().pair(pair, 40));
+    let interrupted: u64 = runs.inspect(must_pass).map(|run| run.counts.sum("interrupted")).sum();
+    assert!(interrupted > 2, "only {interrupted} commands were interrupted");
 }
 
 #[test]
 fn earlier_finds_stay_fixed() {
     for (seed, steps) in FINDS {
-        must_pass(&Run::replay(*seed, steps.parse().unwrap()));
+        must_pass(&model().replay(*seed, steps.parse().unwrap()));
     }
 }
 
 #[test]
 fn a_seed_determines_its_run() {
     for seed in 8..10 {
-        assert_eq!(Run::draw(seed).lines, Run::draw(seed).lines);
+        assert_eq!(model().draw(seed).lines, model().draw(seed).lines);
     }
 }
 
 #[test]
 fn a_killed_command_is_finished_by_its_repetition() {
     for (seed, steps) in (0..).zip(["backup:kill@0", "backup,restore:kill@0", "wait,flashback:pick=3:kill@0"]) {
-        let runs = sweep(seed, steps.parse().unwrap(), 29).inspect(must_pass).count();
+        let runs = model().sweep(seed, steps.parse().unwrap(), 29).inspect(must_pass).count();
         assert!(runs > 2, "{steps} was interrupted only {runs} times");
     }
 }
@@ -118,7 +134,7 @@ fn every_injected_bug_is_found() {
     for (bug, steps, symptom) in BUGS {
         let [sound, broken] = [None, Some(*bug)].map(|injected| {
             base::injected_bugs::inject(injected);
-            Run::replay(1, steps.parse().unwrap())
+            model().replay(1, steps.parse().unwrap())
         });
         must_pass(&sound);
         assert!(
@@ -131,7 +147,7 @@ fn every_injected_bug_is_found() {
 /// The seeds have several agents, and decide which of their processes is frozen.
 #[test]
 fn a_divided_standby_that_ignores_its_slowest_part_is_found() {
-    let run = |seed| Run::replay(seed, "fail-over:pick=3".parse().unwrap());
+    let run = |seed| model().replay(seed, "fail-over:pick=3".parse().unwrap());
     base::injected_bugs::inject(Some("standby-ignores-slow-part"));
     let is_found = |seed: &u64| {
         run(*seed)

@@ -2,18 +2,19 @@
 
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use backup::summary::{MANIFEST, STARTED};
-use backup::{Error, envelope, prune};
+use backup::{Error, Location, envelope, prune};
 use base::{Ts, WallTime, runtime};
 use prost::Message as _;
 use proto::ferrite_backup::{Format, Manifest};
-use recovery::{CreateOptions, Site};
+use recovery::{CreateOptions, Selection, Site};
 
 use super::World;
 use super::directory::location;
 use super::operator::Exit;
 use super::past::Point;
+use crate::guarantee::Guarantee;
 use crate::step::{Action, Step, ZONES};
 
 /// Starts the name of a backup that the operator takes. The name ends with its zone, if it has only one.
@@ -24,10 +25,11 @@ const KEEP_HISTORY: Duration = Duration::from_secs(3600);
 #[derive(Clone)]
 pub struct Backup {
     pub path: String,
+    pub id: String,
+    pub base_id: Option<String>,
     pub dir: usize,
     pub keys: &'static str,
     pub snapshot: Point,
-    /// Its raw keys were read between the snapshot and this time.
     pub finished: WallTime,
     /// Orders the backups of a standby that share a snapshot.
     finished_ts: u64,
@@ -112,7 +114,16 @@ impl World {
         };
         // A step within this one must know what may be gone.
         self.directories[step.dir].on_pruned(keep);
+        let good = self.last_good_backups(step.dir);
+        self.directories[step.dir].prunes += 1;
         let exit = self.execute(step.on, command).await?;
+        self.directories[step.dir].prunes -= 1;
+        self.observe().await?;
+        if !good.is_empty() && self.directories[step.dir].bad_file.is_some() {
+            let checked = (!self.last_good_backups(step.dir).is_empty()).then_some(());
+            let checked = checked.with_context(|| format!("it has deleted {good:?}, and left no intact backup"));
+            self.require(Guarantee::Prune, checked)?;
+        }
         let directory = &mut self.directories[step.dir];
         directory.on_pruned(keep);
         let must_succeed = directory.owner.is_some() && !directory.has_rival && !directory.is_damaged;
@@ -139,13 +150,11 @@ impl World {
     }
 
     pub(super) fn check_backups_exist(&self) -> Result<()> {
-        for Backup { path, .. } in self.backups.iter().filter(|backup| self.is_needed(backup)) {
-            let exists = self
-                .bucket
-                .with(|objects| objects.contains_key(&format!("{path}/{MANIFEST}")));
+        for backup in self.backups.iter().filter(|backup| self.is_needed(backup)) {
             ensure!(
-                exists,
-                "{path} was deleted, although it is recent or the latest of its cluster"
+                self.exists(backup),
+                "{} was deleted, although it is recent or the latest of its cluster",
+                backup.path
             );
         }
         Ok(())
@@ -178,6 +187,8 @@ impl World {
                     .find(|zone| is_by_hand && path.ends_with(zone))
                     .unwrap_or_default(),
                 path,
+                id: manifest.id,
+                base_id: manifest.base.map(|link| link.id),
                 dir,
                 snapshot,
                 finished: object.written,
@@ -201,16 +212,10 @@ impl World {
         let selection = self.clusters[step.on].selection(step.keys);
         let command = async move |site: Site| {
             let options = CreateOptions {
-                to,
-                format: Format::Ferrite,
-                kind: None,
                 base,
                 selection,
-                rate_limit: None,
                 keep_history: keeps_history(step).then_some(KEEP_HISTORY),
-                allow_empty: true,
-                is_log_base: false,
-                records_failure: true,
+                ..create_options(to)
             };
             match recovery::create(&site.connect().await?, &options, &|_| {}).await {
                 // The interrupted run had finished.
@@ -223,6 +228,22 @@ impl World {
         let is_found = self.backups.iter().any(|backup| backup.path == path) || step.action == Action::Stray;
         ensure!(is_found || !matches!(exit, Exit::Done(())), "{path} has no manifest");
         Ok(exit)
+    }
+}
+
+/// The options of a full backup of all keys.
+pub fn create_options(to: Location) -> CreateOptions {
+    CreateOptions {
+        to,
+        format: Format::Ferrite,
+        kind: None,
+        base: None,
+        selection: Selection::default(),
+        rate_limit: None,
+        keep_history: None,
+        allow_empty: true,
+        is_log_base: false,
+        records_failure: true,
     }
 }
 

@@ -6,17 +6,18 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use base::{Ts, codec, runtime};
 use bytes::Bytes;
-use client::{Api, ClientOptions, KeyRange, Keyspace, Pd, RawClient, ScanOptions, TxnClient, TxnOptions};
+use client::{Api, ClientOptions, KeyRange, Keyspace, Lease, Pair, Pd, RawClient, ScanOptions, TxnClient, TxnOptions};
 use futures::TryStreamExt as _;
-use history::timeline::{Kind, State, Value, View, Visibility, Window, Write};
+use futures::stream::BoxStream;
+use history::timeline::{Kind, State, Value, Visibility, Window, Write};
 use pd::role::Role;
 use proto::jobs::{FLASHBACK, Jobs, RESTORE};
-use proto::keyspacepb::KeyspaceMeta;
-use recovery::{Connections, Selection, Site};
+use recovery::{Selection, Site};
 use storage::ApiVersion;
 
 use super::agent::Agents;
 use super::changes::Change;
+use super::holders::LOCK;
 use super::logs::Follower;
 use super::past::{Past, Point};
 use crate::network::Network;
@@ -26,11 +27,15 @@ use crate::shape::Shape;
 use crate::step::{DIRECTORIES, ZONES};
 
 pub const KINDS: [Kind; 2] = [Kind::Txn, Kind::Raw];
-const KEYS_PER_ZONE: usize = 4;
+/// Raw and transactional data use the same keys. A region starts at `a2`.
+pub const KEYS: [&str; 8] = ["a0", "a1", "a2", "a3", "b0", "b1", "b2", "b3"];
+const KEYS_PER_ZONE: usize = KEYS.len() / ZONES.len();
+/// A dead client's locks are left alone during its own step and this many others.
+const STEPS_WITH_LOCKS: usize = 2;
 /// The second size is too long to be stored in a commit record.
 const VALUE_BYTES: [usize; 2] = [0, 300];
 /// Outlasts the locks that a crash leaves.
-const DEADLINE: Duration = Duration::from_secs(30);
+pub const DEADLINE: Duration = Duration::from_secs(30);
 
 /// The names of new values, by key.
 pub type Changes = BTreeMap<String, Value>;
@@ -41,12 +46,19 @@ pub struct Cluster {
     pub past: Past,
     /// It is not a primary from when the operator starts a standby in it, or a switchover from it.
     pub role: Role,
+    /// The keys that have that role. If they are only one zone, its raw keys do not.
+    pub role_keys: &'static str,
     /// For a copy, the last moment that it shares with its original.
     pub fork: Option<Point>,
     /// A restore or a flashback that runs, or was abandoned. The application leaves its keys alone.
     pub change: Option<Change>,
     pub followers: [Option<Follower>; DIRECTORIES.len()],
     pub agents: Option<Agents>,
+    pub lease: Option<Lease>,
+    /// While this is positive, the applications avoid the transactional keys, so that jobs meet the locks of a dead client.
+    steps_with_locks: usize,
+    /// A client has died since the transactional keys were last checked.
+    pub has_had_locks: bool,
     shape: Shape,
     /// One pair for each zone.
     clients: Vec<(TxnClient, RawClient)>,
@@ -60,12 +72,7 @@ impl Cluster {
         let image = Image::empty(shape, vec![codec::encode_bytes(boundary).into()]);
         let cluster = Cluster::start(network, index, shape, image, Past::default()).await?;
         if shape.api == ApiVersion::V2 {
-            let keyspace = KeyspaceMeta {
-                id: 1,
-                name: ZONES[1].to_owned(),
-                ..KeyspaceMeta::default()
-            };
-            recovery::tenants::create_keyspace(&Connections::new(cluster.pd()), &keyspace).await?;
+            cluster.create_keyspace(1, ZONES[1]).await?;
         }
         Ok(cluster)
     }
@@ -76,21 +83,21 @@ impl Cluster {
             servers: Servers::start(network, index, image).await?,
             past,
             role: Role::Primary,
+            role_keys: "",
             fork: None,
             change: None,
             followers: Default::default(),
             agents: None,
+            lease: None,
+            steps_with_locks: 0,
+            has_had_locks: false,
             shape,
             clients: Vec::new(),
             writes: 0,
         };
         for zone in ZONES {
-            let Site {
-                endpoints, mut options, ..
-            } = site(index);
-            options.api = cluster.selection(zone).keyspace.map_or(Api::V1, Api::V2);
-            let txn = TxnClient::connect(&endpoints, options.clone()).await?;
-            cluster.clients.push((txn, RawClient::connect(&endpoints, options).await?));
+            let clients = connect(index, cluster.selection(zone).keyspace).await?;
+            cluster.clients.push(clients);
         }
         cluster.now().await?;
         Ok(cluster)
@@ -110,6 +117,32 @@ impl Cluster {
     /// Returns true if nothing in the cluster may prevent a backup.
     pub fn is_settled(&self) -> bool {
         self.is_primary() && self.change.is_none()
+    }
+
+    /// Returns true if its role may close these keys.
+    pub fn has_role_on(&self, kind: Kind, keys: &str) -> bool {
+        self.role != Role::Primary && overlap(self.role_keys, keys) && (kind == Kind::Txn || self.role_keys.is_empty())
+    }
+
+    pub fn is_changing(&self, keys: &str) -> bool {
+        self.change.as_ref().is_some_and(|change| overlap(change.keys, keys))
+    }
+
+    pub fn on_client_died(&mut self) {
+        (self.steps_with_locks, self.has_had_locks) = (1 + STEPS_WITH_LOCKS, true);
+    }
+
+    pub fn on_step_ended(&mut self) {
+        self.steps_with_locks = self.steps_with_locks.saturating_sub(1);
+    }
+
+    pub fn reveal_locks(&mut self) {
+        self.steps_with_locks = 0;
+    }
+
+    /// The kinds of keys that the applications use now.
+    pub fn kinds(&self) -> &'static [Kind] {
+        if self.steps_with_locks > 0 { &[Kind::Raw] } else { &KINDS }
     }
 
     pub fn pd(&self) -> &Pd {
@@ -143,14 +176,13 @@ impl Cluster {
 
     /// The zones that no restore or flashback is changing.
     pub fn free_zones(&self) -> Vec<&'static str> {
-        let is_free = |zone: &&str| self.change.as_ref().is_none_or(|change| !zone.starts_with(change.keys));
-        ZONES.into_iter().filter(is_free).collect()
+        ZONES.into_iter().filter(|zone| !self.is_changing(zone)).collect()
     }
 
     /// Gives every key a value.
     pub async fn fill(&mut self) -> Result<()> {
         for (kind, zone) in KINDS.into_iter().flat_map(|kind| ZONES.map(|zone| (kind, zone))) {
-            let changes = keys(zone).map(|key| (key, Some(self.new_value()))).collect();
+            let changes = keys(zone).map(|key| (key.to_owned(), Some(self.new_value()))).collect();
             self.write(kind, changes).await?;
         }
         Ok(())
@@ -162,7 +194,8 @@ impl Cluster {
         if self.shape.api == ApiVersion::V2 {
             zones = vec![zones[below(zones.len())]];
         }
-        let (kind, count) = [(Kind::Raw, 1), (Kind::Txn, 1), (Kind::Txn, 3)][below(3)];
+        let choices = if self.kinds().contains(&Kind::Txn) { 3 } else { 1 };
+        let (kind, count) = [(Kind::Raw, 1), (Kind::Txn, 1), (Kind::Txn, 3)][below(choices)];
         let change = |_| {
             let key = format!("{}{}", zones[below(zones.len())], below(KEYS_PER_ZONE));
             (key, (below(5) > 0).then(|| self.new_value()))
@@ -214,6 +247,7 @@ impl Cluster {
         from: Ts,
     ) -> Result<()> {
         let window = Window::new(from, self.now().await?);
+        self.past.writes.extend((!changes.is_empty()).then_some(window));
         self.past.timeline.add(Write {
             author,
             kind,
@@ -224,12 +258,15 @@ impl Cluster {
         Ok(())
     }
 
-    /// Finishes the application's commits, as the manual asks before a restore. A lock would be rolled back if its primary key
-    /// were deleted.
-    pub async fn quiesce(&self) {
+    /// Ends all transactions, as TiDB does before it destroys a range. A lock would be rolled back if its primary key were gone.
+    pub async fn quiesce(&mut self) -> Result<()> {
         for (txn, _) in &self.clients {
             txn.settled().await;
         }
+        for zone in self.free_zones() {
+            self.read(Kind::Txn, zone).await?;
+        }
+        Ok(())
     }
 
     /// Returns what a client reads now.
@@ -237,28 +274,13 @@ impl Cluster {
         let (now, mut state) = (self.now().await?, State::new());
         for zone in zones(keys) {
             let ((txn, raw), range) = (self.clients(zone), self.selection(zone).range);
-            let mut pairs = match kind {
+            let pairs = match kind {
                 Kind::Txn => txn.snapshot(now).scan(range, ScanOptions::default()),
                 Kind::Raw => raw.scan(range, ScanOptions::default()),
             };
-            while let Some((key, value)) = pairs.try_next().await? {
-                state.insert(
-                    str::from_utf8(key.trim_ascii_end())?.to_owned(),
-                    str::from_utf8(value.trim_ascii_end())?.to_owned(),
-                );
-            }
+            state.extend(collect(pairs).await?);
         }
         Ok(state)
-    }
-
-    /// Checks the keys that PD does not report as being changed, and writes some.
-    pub async fn check(&mut self) -> Result<()> {
-        self.forget_ended_change().await?;
-        for (zone, kind) in self.free_zones().into_iter().flat_map(|zone| KINDS.map(|kind| (zone, kind))) {
-            let found = self.read(kind, zone).await?;
-            self.past.timeline.check(View::new(kind, zone, Window::at(Ts::MAX)), &found)?;
-        }
-        self.write_something().await
     }
 
     /// Without a job, nothing would make an operator repeat the command.
@@ -272,7 +294,7 @@ impl Cluster {
         Ok(())
     }
 
-    fn new_value(&mut self) -> String {
+    pub fn new_value(&mut self) -> String {
         self.writes += 1;
         format!("write {} of cluster {}", self.writes, self.index)
     }
@@ -294,17 +316,47 @@ pub fn zones(prefix: &str) -> impl Iterator<Item = &'static str> {
     ZONES.into_iter().filter(move |zone| zone.starts_with(prefix))
 }
 
-/// Raw and transactional data use the same keys.
-pub fn keys(prefix: &str) -> impl Iterator<Item = String> {
-    zones(prefix).flat_map(|zone| (0..KEYS_PER_ZONE).map(move |number| format!("{zone}{number}")))
+pub fn keys(prefix: &str) -> impl Iterator<Item = &'static str> {
+    KEYS.into_iter().filter(move |key| key.starts_with(prefix))
+}
+
+/// Returns true if some key has both prefixes.
+pub fn overlap(one: &str, other: &str) -> bool {
+    one.starts_with(other) || other.starts_with(one)
+}
+
+/// Connects to a keyspace, or to API V1.
+pub async fn connect(cluster: usize, keyspace: Option<Keyspace>) -> Result<(TxnClient, RawClient)> {
+    let Site {
+        endpoints, mut options, ..
+    } = site(cluster);
+    options.api = keyspace.map_or(Api::V1, Api::V2);
+    let txn = TxnClient::connect(&endpoints, options.clone()).await?;
+    Ok((txn, RawClient::connect(&endpoints, options).await?))
+}
+
+/// Returns the names of the keys and values of a scan. The lock is not part of the timeline.
+pub async fn collect(mut pairs: BoxStream<'_, Result<Pair, client::Error>>) -> Result<State, client::Error> {
+    let mut state = State::new();
+    while let Some((key, value)) = pairs.try_next().await? {
+        if !key.ends_with(LOCK.as_bytes()) {
+            state.insert(name_of(&key), name_of(&value));
+        }
+    }
+    Ok(state)
+}
+
+/// Removes the padding of a key or a value.
+pub fn name_of(bytes: &[u8]) -> String {
+    String::from_utf8_lossy(bytes.trim_ascii_end()).into_owned()
 }
 
 /// Returns the changes that give the keys with a prefix this state.
 pub fn replacement(prefix: &str, state: &State) -> Changes {
-    keys(prefix).map(|key| (key.clone(), state.get(&key).cloned())).collect()
+    keys(prefix).map(|key| (key.to_owned(), state.get(key).cloned())).collect()
 }
 
-fn zone_index(key: &str) -> usize {
+pub fn zone_index(key: &str) -> usize {
     ZONES
         .iter()
         .position(|zone| key.starts_with(zone))

@@ -33,6 +33,7 @@ impl World {
         copy.change = original.change.as_ref().map(|change| change.fork());
         let has_agent = original.agents.is_some();
         self.clusters.push(copy);
+        self.restarts += 1;
         self.journal.note(format_args!("cluster {index} is a copy as of {ts}"));
         self.count("done");
         self.settle_change(index).await?;
@@ -67,7 +68,7 @@ impl World {
 
     /// After a claim, the directory must serve its new owner, and restore only that cluster's past.
     pub(super) async fn claim(&mut self, step: Step) -> Result<()> {
-        let (Step { on, dir, .. }, clusters) = (step, self.clusters.len());
+        let Step { on, dir, .. } = step;
         let is_kin = |user: &usize| self.clusters[*user].pd().cluster_id() == self.clusters[on].pd().cluster_id();
         if self.directories[dir].users.is_empty() || !self.directories[dir].users.iter().all(is_kin) {
             return Ok(());
@@ -75,8 +76,16 @@ impl World {
         self.enter(on, dir);
         let (location, ts) = (self.directories[dir].location(), self.clusters[on].now().await?);
         let command = async move |site: Site| Ok(recovery::owner::claim(&*site.connect().await?, &location).await?);
+        let claimants = |world: &World| {
+            (
+                world.clusters.len(),
+                world.directories[dir].claims,
+                world.directories[dir].users.len(),
+            )
+        };
+        let before = claimants(self);
         let exit = self.execute(on, command).await?;
-        let is_decisive = self.clusters.len() == clusters && !self.directories[dir].is_damaged;
+        let is_decisive = claimants(self) == before && !self.directories[dir].is_damaged;
         let takeover = self.judge(exit, is_decisive)?;
         self.journal.note(format_args!("the takeover is {takeover:?}"));
         if self.directories[dir].owner == Some(on) {

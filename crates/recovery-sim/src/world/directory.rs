@@ -10,6 +10,7 @@ use base::{Ts, WallTime, runtime};
 use proto::jobs::CONTINUOUS_BACKUP;
 
 use super::World;
+use super::files::BadFile;
 use super::past::Point;
 
 /// The path of the agents' destination in the bucket.
@@ -36,10 +37,14 @@ pub struct Directory {
     pub claims: usize,
     /// The retention of a schedule.
     pub keep: Option<Duration>,
+    /// How many prunes by hand are running.
+    pub prunes: usize,
     /// Pruning may have deleted the times before this one.
     pub horizon: WallTime,
     /// Nothing must succeed any more, but whatever does must be right.
     pub is_damaged: bool,
+    /// Set if that is its only damage.
+    pub bad_file: Option<BadFile>,
     /// The cluster, path and keys of a backup by hand that was abandoned.
     pub abandoned: Option<(usize, String, &'static str)>,
 }
@@ -58,6 +63,11 @@ impl Directory {
 
     pub fn must_serve(&self, cluster: usize) -> bool {
         self.owner == Some(cluster) && !self.is_damaged
+    }
+
+    pub fn on_damaged(&mut self, file: Option<BadFile>) {
+        self.bad_file = file.filter(|_| !self.is_damaged);
+        self.is_damaged = true;
     }
 
     pub fn on_pruned(&mut self, keep: Duration) {

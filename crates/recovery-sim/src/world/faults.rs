@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use backup::ownership;
 use base::{ClusterLevel, codec, runtime};
 use bytes::Bytes;
 use client::{KeyRange, TxnClient};
@@ -15,24 +14,26 @@ use proto::tikvpb::tikv_client::TikvClient;
 
 use super::World;
 use super::cluster::{keys, replacement};
-use crate::process::below;
 use crate::servers::Servers;
 use crate::step::{Step, ZONES};
 
-/// The durations of restarts, outages and rollbacks are multiples of this.
+/// The durations of restarts and outages are multiples of this.
 const UNIT: Duration = Duration::from_millis(300);
+/// The stores learn of a new cluster level within this time.
+const LEVEL_DELAY: Duration = Duration::from_secs(2);
 const LIFE_TIME: Duration = Duration::from_millis(1);
 
 impl World {
     pub(super) async fn split(&mut self, step: Step) -> Result<()> {
         let key = keys("").take(1 + step.pick).last().unwrap_or_default();
-        let (txn, _) = self.clusters[step.on].clients(&key);
+        let (txn, _) = self.clusters[step.on].clients(key);
         // A flashback forbids splits.
-        let _maybe_split = runtime::timeout(UNIT, txn.pd().split_regions(vec![txn.border(self.shape.key(&key))])).await;
+        let _maybe_split = runtime::timeout(UNIT, txn.pd().split_regions(vec![txn.border(self.shape.key(key))])).await;
         Ok(())
     }
 
     pub(super) async fn restart(&mut self, step: Step) -> Result<()> {
+        self.restarts += 1;
         let servers = &mut self.clusters[step.on].servers;
         let image = servers.image();
         servers.kill();
@@ -41,12 +42,12 @@ impl World {
         Ok(())
     }
 
-    /// The stores learn of the new level within a second.
     pub(super) async fn upgrade(&mut self) -> Result<()> {
         if std::mem::replace(&mut self.shape.level, ClusterLevel::NEWEST) < ClusterLevel::NEWEST {
             for cluster in self.clusters.iter().filter(|cluster| cluster.servers.is_running()) {
                 cluster.servers.raise_level(ClusterLevel::NEWEST).await?;
             }
+            self.upgraded = Some(runtime::now() + LEVEL_DELAY);
             self.count("upgraded");
         }
         Ok(())
@@ -75,7 +76,7 @@ impl World {
         if !cluster.is_settled() {
             return Ok(());
         }
-        cluster.quiesce().await;
+        cluster.quiesce().await?;
         let (from, kind) = (cluster.now().await?, [Kind::Raw, Kind::Txn][step.pick % 2]);
         let (txn, raw) = cluster.clients(zone);
         match kind {
@@ -105,44 +106,6 @@ impl World {
     pub(super) async fn await_storage(&mut self) -> Result<()> {
         while self.bucket.is_failing() {
             self.wait(UNIT).await?;
-        }
-        Ok(())
-    }
-
-    pub(super) async fn damage(&mut self, step: Step) -> Result<()> {
-        let directory = self.directories[step.dir].path.clone();
-        let mut saved = self.bucket.with(|objects| objects.clone());
-        saved.retain(|path, _| path.starts_with(&directory));
-        // Only its records protect a directory from a clone.
-        let files = Vec::from_iter(saved.keys().filter(|path| !path.contains(ownership::DIRECTORY)));
-        if files.is_empty() {
-            return Ok(());
-        }
-        self.directories[step.dir].is_damaged = true;
-        let file = files[below(files.len())].clone();
-        match step.pick {
-            0..3 => {
-                self.journal.note(format_args!("lose {file}"));
-                self.bucket.with(|objects| objects.remove(&file));
-            }
-            3..5 => {
-                self.journal.note(format_args!("corrupt {file}"));
-                let mut content = saved[&file].content.to_vec();
-                let at = below(content.len().max(1));
-                content.iter_mut().skip(at).take(1).for_each(|byte| *byte ^= 1);
-                self.bucket
-                    .with(|objects| _ = objects.entry(file).and_modify(|object| object.content = content.into()));
-            }
-            5 => {
-                self.journal.note("lose all files");
-                self.bucket.take(&directory);
-            }
-            _ => {
-                self.wait(UNIT * step.pick as u32).await?;
-                self.journal.note("roll the directory back to the start of the step");
-                self.bucket.take(&directory);
-                self.bucket.with(|objects| objects.extend(saved));
-            }
         }
         Ok(())
     }

@@ -7,6 +7,7 @@ use std::rc::Rc;
 
 use base::runtime;
 
+use crate::guarantee::Guarantee;
 use crate::step::Action;
 
 /// Clones share their contents.
@@ -25,6 +26,14 @@ impl Journal {
 
     pub fn count(&self, action: Action, outcome: &'static str) {
         self.0.borrow_mut().1.add(action.name(), outcome, 1);
+    }
+
+    pub fn count_check(&self, guarantee: Guarantee) {
+        self.0.borrow_mut().1.add("(checks)", guarantee.name(), 1);
+    }
+
+    pub fn count_read(&self, outcome: &'static str) {
+        self.0.borrow_mut().1.add("(reads)", outcome, 1);
     }
 
     pub fn take(&self) -> (Vec<String>, Counts) {

@@ -1,7 +1,9 @@
 //! Runs a step's commands as processes, interrupts them, and repeats them as an operator would.
 
+use std::cell::Cell;
 use std::future::pending;
 use std::pin::pin;
+use std::rc::Rc;
 use std::time::Duration;
 
 use anyhow::{Context, Error, Result, bail};
@@ -11,6 +13,7 @@ use futures::future::OptionFuture;
 use recovery::Site;
 
 use super::World;
+use super::changes::Change;
 use super::cluster::site;
 use crate::process::{Process, Trapped, below};
 use crate::servers::TIMINGS;
@@ -23,6 +26,10 @@ const PATIENCE: Duration = Duration::from_secs(4);
 const POLL_INTERVAL: Duration = Duration::from_millis(400);
 /// The pause between two writes grows from the first to the second, because most commands are short.
 const WRITE_PAUSES: [Duration; 2] = [Duration::from_millis(30), Duration::from_secs(2)];
+/// Reads are more frequent at first, so that several fall into a short command.
+const READ_PAUSES: [Duration; 2] = [Duration::from_millis(8), Duration::from_secs(3)];
+/// A follower or an agent is paused for at most this long, because the next step may need it. That outlasts its lease.
+const DAEMON_PAUSE_MAX: Duration = Duration::from_secs(8);
 const REPETITIONS_MAX: u32 = 3;
 
 /// The state of the current step.
@@ -30,9 +37,18 @@ pub struct Turn {
     pub step: Step,
     /// The step's interruption has happened.
     pub is_interrupted: bool,
+    /// While its command was paused, another step has finished its work or changed its cluster's role. The command may then end
+    /// in any way, as long as it does no harm, and it is not repeated.
+    pub is_overtaken: bool,
+    /// The operator no longer wants the step's goal.
+    pub is_dropped: bool,
+    /// The restore or flashback that its command makes.
+    pub change: Option<Change>,
+    is_command: bool,
     trap: Option<oneshot::Receiver<Trapped>>,
     repetitions: u32,
     write_pause: Duration,
+    read_pause: Duration,
 }
 
 /// How a command has ended.
@@ -47,9 +63,14 @@ impl Turn {
         Turn {
             step,
             is_interrupted: false,
+            is_overtaken: false,
+            is_dropped: false,
+            change: None,
+            is_command: false,
             trap: None,
             repetitions: 0,
             write_pause: WRITE_PAUSES[0],
+            read_pause: READ_PAUSES[0],
         }
     }
 
@@ -60,7 +81,7 @@ impl Turn {
     }
 
     pub fn is_abandoned(&self) -> bool {
-        self.is_interrupted && self.step.interruption.is_some_and(|it| it.fault == Fault::Abandon)
+        self.is_dropped || (self.is_interrupted && self.step.interruption.is_some_and(|it| it.fault == Fault::Abandon))
     }
 }
 
@@ -87,16 +108,17 @@ impl World {
     ) -> Result<Exit<T>> {
         let mut program = Process::new(on).start(Box::pin(async move { command(site(on)).await }));
         self.turn.aim_at(program.process);
-        Ok(
-            match self.drive(TIMEOUT, program.exit()).await?.context("the command hangs")? {
-                Some(Ok(output)) => Exit::Done(output),
-                Some(Err(error)) => {
-                    self.journal.note(format_args!("error: {error:#}"));
-                    Exit::Failed(error)
-                }
-                None => Exit::Killed,
-            },
-        )
+        self.turn.is_command = true;
+        let exit = self.drive(TIMEOUT, program.exit()).await?.context("the command hangs")?;
+        self.turn.trap = None;
+        Ok(match exit {
+            Some(Ok(output)) => Exit::Done(output),
+            Some(Err(error)) => {
+                self.journal.note(format_args!("error: {error:#}"));
+                Exit::Failed(error)
+            }
+            None => Exit::Killed,
+        })
     }
 
     /// Returns true, after a pause, if the operator repeats the command.
@@ -106,7 +128,7 @@ impl World {
             Exit::Killed => !self.turn.is_abandoned(),
             Exit::Failed(error) => (self.turn.is_interrupted && self.turn.repetitions == 0) || asks_to_wait(error),
         };
-        if !has_reason || self.turn.repetitions == REPETITIONS_MAX {
+        if !has_reason || self.turn.is_overtaken || self.turn.repetitions == REPETITIONS_MAX {
             return Ok(false);
         }
         self.turn.repetitions += 1;
@@ -118,6 +140,7 @@ impl World {
 
     /// Counts a command's exit, and returns its output. Decide `must_succeed` afterwards, because an interruption can change it.
     pub(super) fn judge<T>(&self, exit: Exit<T>, must_succeed: bool) -> Result<Option<T>> {
+        let must_succeed = must_succeed && !self.turn.is_overtaken;
         let (outcome, output) = match exit {
             Exit::Done(output) => ("done", Some(output)),
             Exit::Failed(error) if must_succeed => bail!("the command fails, although its preconditions hold: {error:#}"),
@@ -135,16 +158,17 @@ impl World {
         must_succeed: impl Fn(&World) -> bool,
         mut is_reached: impl AsyncFnMut(&mut World) -> Result<bool>,
     ) -> Result<bool> {
-        let started = runtime::now();
+        let mut waited = Duration::ZERO;
         let exit = loop {
             self.wait(POLL_INTERVAL).await?;
+            waited += POLL_INTERVAL;
             self.observe().await?;
             let limit = if must_succeed(self) { TIMEOUT } else { PATIENCE };
             if self.turn.is_abandoned() {
                 break Exit::Killed;
             } else if is_reached(self).await? {
                 break Exit::Done(());
-            } else if runtime::now().since(started) > limit {
+            } else if waited > limit {
                 break Exit::Failed(Error::msg(format!("it has not caught up in {limit:?}")));
             }
         };
@@ -156,21 +180,35 @@ impl World {
         self.drive(span, pending::<()>()).await.map(drop)
     }
 
-    /// Waits for `work`, while the application writes and the step's interruption may happen. Returns `None` after `limit`.
+    /// Waits for `work`, while the applications run and the step's interruption may happen. Returns `None` after `limit`, not counting
+    /// the interruption.
     pub(super) async fn drive<T>(&mut self, limit: Duration, work: impl Future<Output = T>) -> Result<Option<T>> {
-        let mut work = pin!(runtime::timeout(limit, work));
+        let (mut work, mut deadline) = (pin!(work), runtime::now() + limit);
+        let after = |pause: Duration| runtime::now() + pause * below(100) as u32 / 50;
+        let (mut write, mut read) = (after(self.turn.write_pause), after(self.turn.read_pause));
         loop {
-            let pause = self.turn.write_pause;
+            let now = runtime::now();
             tokio::select! {
                 biased;
                 Some(trapped) = OptionFuture::from(self.turn.trap.as_mut()) => {
                     self.turn.trap = None;
+                    let began = runtime::now();
                     Box::pin(self.interrupt(trapped?)).await?;
+                    deadline = deadline + runtime::now().since(began);
                 }
-                output = &mut work => return Ok(output.ok()),
-                () = runtime::sleep(pause * below(100) as u32 / 50) => {
-                    self.turn.write_pause = WRITE_PAUSES[1].min(2 * pause);
-                    self.write_somewhere().await?;
+                output = &mut work => return Ok(Some(output)),
+                () = runtime::sleep(deadline.min(write).min(read).since(now)) => {
+                    if deadline <= runtime::now() {
+                        return Ok(None);
+                    } else if write <= read {
+                        self.turn.write_pause = WRITE_PAUSES[1].min(2 * self.turn.write_pause);
+                        Box::pin(self.write_somewhere()).await?;
+                        write = after(self.turn.write_pause);
+                    } else {
+                        self.turn.read_pause = READ_PAUSES[1].min(3 * self.turn.read_pause / 2);
+                        Box::pin(self.read_somewhere()).await?;
+                        read = after(self.turn.read_pause);
+                    }
                 }
             }
         }
@@ -185,17 +223,50 @@ impl World {
     }
 
     async fn interrupt(&mut self, trapped: Trapped) -> Result<()> {
-        let mut step = self.turn.step;
-        let fault = step.interruption.take().context("only an interruption sets a trap")?.fault;
+        let fault = self.turn.step.interruption.context("only an interruption sets a trap")?.fault;
         self.journal.note(format_args!("{fault} at {}", trapped.message));
         self.count("interrupted");
         self.turn.is_interrupted = true;
-        match fault {
-            Fault::Kill | Fault::Abandon => trapped.process.kill(),
-            Fault::Lose => trapped.lose(),
-            Fault::Stall => self.wait(TIMINGS.job_lease + Duration::from_secs(2)).await?,
-            Fault::Meanwhile(action) => self.perform(Step { action, ..step }).await?,
+        if fault == Fault::Lose {
+            trapped.lose();
+            return Ok(());
         }
+        if matches!(fault, Fault::Kill | Fault::Abandon) {
+            trapped.process.kill();
+        }
+        for on in 0..self.clusters.len() {
+            if on == self.turn.step.on || !self.clusters[on].is_primary() {
+                Box::pin(self.survey(on)).await?;
+            }
+        }
+        match fault {
+            Fault::Kill | Fault::Abandon | Fault::Lose => Ok(()),
+            Fault::Stall => self.wait(TIMINGS.job_lease + Duration::from_secs(2)).await,
+            Fault::Pause => self.perform_next_meanwhile(trapped).await,
+        }
+    }
+
+    /// Performs the next step while a process is paused. That step treats a paused command like an abandoned one, and may finish it.
+    async fn perform_next_meanwhile(&mut self, trapped: Trapped) -> Result<()> {
+        let (on, process, paused) = (self.turn.step.on, trapped.process, Rc::new(Cell::new(Some(trapped))));
+        let shared = paused.clone();
+        let _timer = (!self.turn.is_command).then(|| {
+            Process::new(on).start(async move {
+                runtime::sleep(DAEMON_PAUSE_MAX).await;
+                shared.take();
+            })
+        });
+        if self.turn.change.is_some() {
+            Box::pin(self.settle_change(on)).await?;
+        }
+        let pair = self.pair;
+        self.perform_next().await?;
+        if self.turn.is_command && !(self.resume_promotion(pair) && self.resume_change().await?) {
+            self.journal.note("kill the paused command");
+            self.turn.is_dropped = true;
+            process.kill();
+        }
+        paused.take();
         Ok(())
     }
 }

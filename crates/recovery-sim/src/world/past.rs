@@ -3,7 +3,9 @@
 use std::collections::BTreeMap;
 
 use base::{Ts, WallTime};
+use client::Check;
 use history::timeline::{Timeline, Window};
+use pd::role::Role;
 
 #[derive(Clone, Default)]
 pub struct Past {
@@ -14,7 +16,30 @@ pub struct Past {
     pub collected: Ts,
     /// The timeline lacks what a follower has written in these periods.
     pub as_standby: Vec<Period>,
+    /// The windows of the writes in the timeline.
+    pub writes: Vec<Window>,
+    /// The keys of each restore that has started.
+    pub restored: Vec<&'static str>,
+    pub closures: Vec<Closure>,
     pub settings: Settings,
+    /// Every attempt to change a setting, with its new value, in order.
+    pub toggles: Vec<(Setting, bool, Window)>,
+    /// The times at which the guest's keyspace certainly had its data (true), or was certainly removed (false).
+    pub guest: Vec<(bool, Window)>,
+    /// The values of the etcd key, as those of a raw key.
+    pub etcd: Timeline,
+    /// The guards of the clients that have released the lock.
+    pub former_holders: Vec<Check>,
+}
+
+/// A time in which keys were certainly a standby that has caught up, or certainly fenced.
+#[derive(Clone, Copy)]
+pub struct Closure {
+    pub role: Role,
+    pub keys: &'static str,
+    pub window: Window,
+    /// The start of the window.
+    pub since: WallTime,
 }
 
 /// A time in which a cluster was a standby.
@@ -59,12 +84,80 @@ impl Past {
         self.as_standby.push(Period { source, keys, window });
         self.timeline.add_break(keys, Window::up_to(now));
         self.settings.retain(|setting, _| setting.is_permanent());
+        self.end_closure(now);
+        if keys.is_empty() {
+            self.set_guest(None, now);
+        }
+    }
+
+    pub fn on_restore_started(&mut self, keys: &'static str, now: Ts) {
+        self.restored.push(keys);
+        if keys.is_empty() {
+            self.set_guest(None, now);
+        }
+    }
+
+    pub fn closure(&self) -> Option<Closure> {
+        self.closures.last().copied().filter(|closure| closure.window.to == Ts::MAX)
+    }
+
+    /// The closure starts at the latest sample, unless it has started already.
+    pub fn begin_closure(&mut self, role: Role, keys: &'static str) {
+        if let (None, Some(&(now, since))) = (self.closure(), self.samples.last()) {
+            let window = Window::new(now, Ts::MAX);
+            self.closures.push(Closure {
+                role,
+                keys,
+                window,
+                since,
+            });
+        }
+    }
+
+    pub fn end_closure(&mut self, now: Ts) {
+        if let Some(last) = self.closures.last_mut() {
+            last.window.to = last.window.to.min(now);
+        }
+    }
+
+    /// Sets whether the guest's keyspace has its data from now on. `None` means that this is unknown.
+    pub fn set_guest(&mut self, is_present: Option<bool>, now: Ts) {
+        if let Some((_, window)) = self.guest.last_mut() {
+            window.to = window.to.min(now);
+        }
+        self.guest
+            .extend(is_present.map(|is_present| (is_present, Window::new(now, Ts::MAX))));
+    }
+
+    pub fn guest_at(&self, ts: Ts) -> Option<bool> {
+        let known = self.guest.iter().find(|(_, window)| window.contains(ts));
+        known.map(|(is_present, _)| *is_present)
+    }
+
+    /// Returns the values that a restore or a standby at `ts` must still have, although they were changed later.
+    pub fn settings_before_changes(&self, ts: Ts) -> Settings {
+        let mut earlier = Settings::new();
+        for &(setting, is_on, window) in self.toggles.iter().rev().filter(|(.., window)| window.to >= ts) {
+            let may_act_early =
+                setting.is_permanent() || (!is_on && matches!(setting, Setting::Grant(_) | Setting::SpareKeyspace));
+            if window.from > ts && !may_act_early {
+                earlier.insert(setting, (!is_on, ts));
+            } else {
+                earlier.remove(&setting);
+            }
+        }
+        earlier
     }
 
     pub fn on_promoted(&mut self, now: Ts) {
         let period = self.as_standby.last_mut().expect("only a standby is promoted");
         period.window.to = now;
         self.timeline.add_break(period.keys, Window::up_to(now));
+    }
+
+    /// Returns true if some write has certainly happened after `from` and by `to`.
+    pub fn has_write_between(&self, from: Ts, to: Ts) -> bool {
+        self.writes.iter().any(|write| from < write.from && write.to <= to)
     }
 
     /// Returns a sample that is `eighths` of the way from the latest one back to `since`.

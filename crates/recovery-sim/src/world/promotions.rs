@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use base::Ts;
-use history::timeline::{Kind, View, Visibility, Window};
+use history::timeline::{Kind, State, View, Visibility, Window};
 use pd::role::{Entry, Role};
 use proto::ferrite_backup::{Family, Job};
 use proto::jobs::{PROMOTE, SWITCHOVER};
@@ -13,9 +13,10 @@ use recovery::standby::{Promotion, Switched, Switchover};
 use recovery::{Site, lease, transfer};
 
 use super::World;
-use super::cluster::{replacement, site};
+use super::cluster::{replacement, site, zone_index, zones};
 use super::operator::Exit;
 use super::standbys::{Pair, Phase};
+use crate::guarantee::Guarantee;
 use crate::process::{Trapped, below};
 use crate::servers::{Servers, TIMINGS};
 use crate::step::{Action, Fault, Interruption, Step};
@@ -36,19 +37,25 @@ impl World {
         if self.pair.is_none_or(|pair| pair.phase == Phase::Starting || step.pick >= 4) {
             self.prepare_standby(step).await?;
         }
-        let pair = *self.pair_mut();
-        if matches!(pair.phase, Phase::Starting | Phase::Promoting) {
+        let Some(pair) = self
+            .pair
+            .filter(|pair| !matches!(pair.phase, Phase::Starting | Phase::Promoting))
+        else {
             return Ok(());
-        }
+        };
         let is_due = matches!(pair.phase, Phase::Following | Phase::Switching);
         if is_due {
             self.finish_change(pair.source).await?;
-            // A restore from a damaged directory may never finish, and a switchover refuses to start until it has.
-            if self.clusters[pair.source].change.is_some() && self.directories.iter().any(|directory| directory.is_damaged) {
+            // A restore whose files or keyspaces are gone may never finish, and a switchover refuses to start until it has.
+            let is_lost = self.is_guest_removed || self.directories.iter().any(|directory| directory.is_damaged);
+            if self.clusters[pair.source].change.is_some() && is_lost {
                 return Ok(());
             }
             self.supervise_standby().await?;
-            (self.pair_mut().phase, self.clusters[pair.source].role) = (Phase::Switching, Role::Fenced);
+            self.pair_mut().phase = Phase::Switching;
+            let source = &mut self.clusters[pair.source];
+            (source.role, source.role_keys) = (Role::Fenced, pair.keys);
+            self.end_closure(pair.target).await?;
         }
         let notify = self.notices();
         let command = async move |target: Site| {
@@ -62,15 +69,39 @@ impl World {
             Ok(switchover.run().await?)
         };
         let exit = self.execute(pair.target, command).await?;
-        let Some(switched) = self.judge(exit, true)? else {
+        let Some(switched) = self.judge(exit, true)?.filter(|_| !self.turn.is_overtaken) else {
             return Ok(());
         };
         let is_done = matches!(switched, Switched::Done(_) | Switched::AlreadyDone(_));
         ensure!(is_done || pair.phase == Phase::Promoted, "the command has found no standby");
         self.check_switchover_ended(pair).await?;
         if is_due {
+            self.clusters[pair.source].now().await?;
+            self.clusters[pair.source].past.begin_closure(Role::Fenced, pair.keys);
             self.adopt_promotion(Phase::Switched).await?;
         }
+        Ok(())
+    }
+
+    /// Prepares the end of a pause, in which another step may have changed the pair from what it was `before`. Returns false if an
+    /// operator would have killed the paused command first, because it could undo that step.
+    pub(super) fn resume_promotion(&mut self, before: Option<Pair>) -> bool {
+        let state = |pair: Option<Pair>| pair.map(|pair| (pair.target, pair.since, pair.phase));
+        let is_of_pair = self.turn.step.action.is_of_standby() && !self.is_chained(self.turn.step.on);
+        let (Some(before), Some(now)) = (before, self.pair) else {
+            return true;
+        };
+        if !is_of_pair || state(Some(before)) == state(Some(now)) {
+            return true;
+        }
+        self.turn.is_overtaken = true;
+        now.target != before.target || matches!(now.phase, Phase::Switched | Phase::Promoted)
+    }
+
+    /// From now on, the keys of a standby may open.
+    pub(super) async fn end_closure(&mut self, on: usize) -> Result<()> {
+        let now = self.clusters[on].now().await?;
+        self.clusters[on].past.end_closure(now);
         Ok(())
     }
 
@@ -108,7 +139,13 @@ impl World {
         {
             self.prepare_standby(step).await?;
         }
-        let (pair, is_forced) = (*self.pair_mut(), step.pick >= 6);
+        let Some(pair) = self
+            .pair
+            .filter(|pair| !matches!(pair.phase, Phase::Switched | Phase::Promoted))
+        else {
+            return Ok(());
+        };
+        let is_forced = step.pick >= 6;
         if pair.is_following() && self.recovery_point(pair).await? == Ts(0) {
             return Ok(());
         }
@@ -121,16 +158,17 @@ impl World {
             None
         };
         self.replication.take_if(|_| frozen.is_none());
-        let image = (!is_forced).then(|| self.clusters[pair.source].servers.image());
-        if !is_forced {
+        let kills = !is_forced && self.clusters[pair.source].servers.is_running();
+        if kills {
             self.clusters[pair.source].servers.kill();
-            // An action that interrupts this one needs a running cluster.
-            self.turn.step.on = pair.target;
         }
+        self.turn.step.on = pair.target;
         self.pair_mut().is_exclusive = false;
         let level = self.shape.level;
         self.promote(is_forced).await?;
-        if let Some(image) = image {
+        if kills {
+            self.restarts += 1;
+            let image = self.clusters[pair.source].servers.image();
             let servers = Servers::start(&self.network, pair.source, image).await?;
             if self.shape.level > level {
                 servers.raise_level(self.shape.level).await?;
@@ -143,6 +181,7 @@ impl World {
     pub(super) async fn promote(&mut self, is_forced: bool) -> Result<()> {
         let was_interrupted = std::mem::replace(&mut self.pair_mut().phase, Phase::Promoting) == Phase::Promoting;
         let (on, notify) = (self.pair_mut().target, self.notices());
+        self.end_closure(on).await?;
         let command = async move |target: Site| {
             let promotion = Promotion {
                 target: &target,
@@ -158,12 +197,13 @@ impl World {
         if let Exit::Failed(error) = &exit
             && matches!(error.downcast_ref(), Some(transfer::Error::StillFollowing { .. }))
             && was_interrupted
+            && !self.turn.is_overtaken
         {
             // A frozen worker has resumed since its schedule was removed, and tries to catch up before it exits.
             self.wait(DRAIN_TIMEOUT).await?;
             exit = self.execute(on, command).await?;
         }
-        if self.judge(exit, true)?.is_some() {
+        if self.judge(exit, true)?.is_some() && !self.turn.is_overtaken {
             self.adopt_promotion(Phase::Promoted).await?;
         }
         Ok(())
@@ -262,12 +302,20 @@ impl World {
                 (_, Kind::Raw) => Window::new(Ts(state.source_ts), Ts::MAX),
             };
             let found = self.clusters[pair.target].read(kind, pair.keys).await?;
-            let source = &self.clusters[pair.source];
-            // The command warns of a keyspace that it has copied during a restore, and raw writes cannot be undone.
-            let may_be_incomplete = !state.incomplete_keyspaces.is_empty() || (kind == Kind::Raw && source.change.is_some());
-            if phase == Phase::Switched || !may_be_incomplete {
-                let checked = source.past.timeline.check(View::new(kind, pair.keys, window), &found);
-                checked.context("the standby was promoted with wrong data")?;
+            // Raw writes cannot be undone.
+            let is_restoring = !state.incomplete_keyspaces.is_empty() || self.clusters[pair.source].change.is_some();
+            if phase == Phase::Switched {
+                self.check_promoted(pair, kind, window, &[], &found)?;
+            } else if kind == Kind::Txn || !is_restoring {
+                self.check_promoted(pair, kind, window, &state.incomplete_keyspaces, &found)?;
+            }
+            if kind == Kind::Txn && pair.keys.is_empty() {
+                let is_present = self.clusters[pair.source].past.guest_at(window.from);
+                let checked = self.clusters[pair.target].check_guest(is_present).await;
+                let is_present = is_present.filter(|_| checked.is_ok());
+                self.require(Guarantee::Timeline, checked)?;
+                let now = self.clusters[pair.target].now().await?;
+                self.clusters[pair.target].past.set_guest(is_present, now);
             }
             if kind == Kind::Txn {
                 self.inherit_settings(Pair { phase, ..pair }, Ts(state.source_ts)).await?;
@@ -277,15 +325,47 @@ impl World {
                 .record("a standby", kind, changes, Visibility::Restore, pair.since)
                 .await?;
         }
-        let target = &mut self.clusters[pair.target];
-        let now = target.now().await?;
-        target.past.on_promoted(now);
-        target.role = Role::Primary;
+        self.make_primary(pair).await?;
         self.pair_mut().phase = phase;
         // A supervisor may start the follower again, which must leave the new primary alone.
         if below(4) == 0 {
             self.supervise_standby().await?;
         }
+        Ok(())
+    }
+
+    /// Fails unless the source had `found` in `window`. The command warns of the `incomplete` keyspaces, whose restore was unfinished
+    /// then. Each of those may have an earlier state.
+    pub(super) fn check_promoted(&self, pair: Pair, kind: Kind, window: Window, incomplete: &[u32], found: &State) -> Result<()> {
+        let check = |keys: &'static str, window| {
+            let (view, mut found) = (View::new(kind, keys, window), found.clone());
+            found.retain(|key, _| key.starts_with(keys));
+            if self.is_chained(pair.target) && self.is_state_of_standby(pair.source, view, &found) {
+                return Ok(());
+            }
+            let checked = self.clusters[pair.source].past.timeline.check(view, &found);
+            checked.context("the standby was promoted with wrong data")
+        };
+        if incomplete.is_empty() {
+            return check(pair.keys, window);
+        }
+        for zone in zones(pair.keys) {
+            if incomplete.contains(&(zone_index(zone) as u32)) {
+                self.require(Guarantee::WholeStandbys, check(zone, Window::up_to(window.to)))?;
+            } else {
+                check(zone, window)?;
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) async fn make_primary(&mut self, pair: Pair) -> Result<()> {
+        self.inherit_holders(pair.target, pair.source);
+        let target = &mut self.clusters[pair.target];
+        target.adopt_etcd_key("a standby", pair.since).await?;
+        let now = target.now().await?;
+        target.past.on_promoted(now);
+        target.role = Role::Primary;
         Ok(())
     }
 }

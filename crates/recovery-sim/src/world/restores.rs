@@ -8,14 +8,18 @@ use backup::log::{self, Target};
 use backup::summary::Summary;
 use backup::{Error, ReadOptions, ownership};
 use base::Ts;
-use history::timeline::Window;
+use client::KeyRange;
 use recovery::{Plan, RestoreOptions, Selection};
 
 use super::World;
 use super::backups::Backup;
 use super::changes::{Goal, Origin};
 use super::directory::location;
+use super::operator::Turn;
 use super::past::Point;
+use super::trials;
+use crate::guarantee::Guarantee;
+use crate::shape::Shape;
 use crate::step::{Action, Step};
 
 /// How far a time on the clock may be from its timestamp, because each restart of PD skips up to 3 seconds.
@@ -32,6 +36,12 @@ pub struct Restore {
     claims: usize,
     /// `latest` was refused, and the operator has chosen the time that the error names.
     is_overridden: Rc<Cell<bool>>,
+    /// It puts the keys under another prefix.
+    pub is_trial: bool,
+    /// `path` is a copy of the directory, which may lack files.
+    pub is_copy: bool,
+    /// The only zone that a trial selects.
+    zone: &'static str,
 }
 
 impl Restore {
@@ -43,16 +53,20 @@ impl Restore {
     pub async fn run(
         &self,
         cluster: &recovery::Cluster,
-        selection: Selection,
+        mut selection: Selection,
+        shape: Shape,
         announced: &RefCell<Option<Summary>>,
     ) -> Result<()> {
+        if self.is_trial {
+            selection.range = KeyRange::prefix(self.zone);
+        }
         let mut options = RestoreOptions {
             from: location(&self.path),
             to_time: self.to_time,
             allow_gaps: false,
             read: ReadOptions::default(),
             selection,
-            destination: None,
+            destination: self.is_trial.then(|| trials::destination(shape)),
             replace: true,
             restart: false,
             skip_rules: false,
@@ -94,9 +108,11 @@ impl World {
         self.observe().await?;
         let (dir, directory) = (step.dir, &self.directories[step.dir]);
         let mut path = directory.path.clone();
+        let is_trial = step.action == Action::RestoreTrial;
+        let is_by_name = is_trial || step.action == Action::Restore;
         let (to_time, point) = match (step.action, &directory.promises[..]) {
             (Action::RestoreLatest, _) => (Some(Target::Latest), self.newest_point(dir)),
-            (Action::Restore, _) | (_, []) => {
+            (Action::Restore | Action::RestoreTrial, _) | (_, []) => {
                 let backups = self.backups.iter().rev().filter(|backup| backup.dir == dir);
                 let Some(backup) = backups.take(1 + step.pick / 2).last() else {
                     return Ok(());
@@ -104,13 +120,10 @@ impl World {
                 if step.keys.is_empty() {
                     step.keys = backup.keys;
                 }
-                if step.action == Action::Restore {
+                if is_by_name {
                     path.clone_from(&backup.path);
                 }
-                (
-                    (step.action != Action::Restore).then_some(Target::Ts(backup.snapshot.ts)),
-                    Some(backup.snapshot),
-                )
+                ((!is_by_name).then_some(Target::Ts(backup.snapshot.ts)), Some(backup.snapshot))
             }
             (action, [first, ..]) => {
                 let last = directory.promises[directory.promises.len() - 1];
@@ -133,6 +146,9 @@ impl World {
             point,
             claims,
             is_overridden: Rc::default(),
+            is_trial,
+            is_copy: false,
+            zone: step.keys,
         };
         // Instead of repeating an abandoned restore, the operator may restore something else over it.
         if may_supersede
@@ -141,12 +157,44 @@ impl World {
             && self.directories[dir].keep.is_none()
             && self.clusters[step.on]
                 .change
-                .take_if(|change| change.is_restore_within(step.keys))
+                .take_if(|change| change.is_restore_within(step.keys) && change.keys != trials::TRIAL)
                 .is_some()
         {
             self.count("over another");
         }
         self.change(step, Goal::Restore(restore)).await
+    }
+
+    /// Returns the restore of the latest time from a copy of a directory, which starts now and goes below `site`.
+    pub(super) fn restore_of_copy(&self, dir: usize, site: &str) -> Restore {
+        Restore {
+            dir,
+            path: format!("{site}/{}", self.directories[dir].path),
+            to_time: Some(Target::Latest),
+            point: self.newest_point(dir),
+            claims: self.directories[dir].claims,
+            is_overridden: Rc::default(),
+            is_trial: false,
+            is_copy: true,
+            zone: "",
+        }
+    }
+
+    pub(super) async fn restore_copies(&mut self) -> Result<()> {
+        for restore in std::mem::take(&mut self.copies) {
+            // The model knows only whose data a directory has since its last claim.
+            if restore.claims == self.directories[restore.dir].claims {
+                let step = Step {
+                    on: self.add_cluster().await?,
+                    ..Step::plain(Action::RestoreLatest)
+                };
+                self.journal
+                    .note(format_args!("== restore {:?} from {}", restore.point, restore.path));
+                self.turn = Turn::new(step);
+                self.change(step, Goal::Restore(restore)).await.context("restore a copy")?;
+            }
+        }
+        Ok(())
     }
 
     /// An unfinished restore holds its backup, so no prune may keep it from finishing.
@@ -158,6 +206,11 @@ impl World {
         else {
             return false;
         };
+        // The name of a removed keyspace cannot return.
+        let may_conflict = self.is_guest_removed && keys.is_empty() && !self.is_ending;
+        if restore.is_copy || may_conflict || (restore.is_trial && self.shape.has_long_keys) {
+            return false;
+        }
         let source = &self.clusters[point.cluster];
         let is_unbroken_since = |ts| source.change.is_none() && source.past.is_unbroken_since("", ts);
         let is_unshared = directory.users.len() == 1;
@@ -196,10 +249,20 @@ impl World {
         self.journal.note(format_args!("it has chosen {ts} of {}", summary.location));
         let is_reclaimed = directory.claims != restore.claims;
         match (restore.to_time, restore.point) {
-            (Some(Target::Latest), Some(newest)) => ensure!(
-                ts >= newest.ts || directory.is_damaged || is_reclaimed,
-                "`latest` has restored {ts}, but {newest:?} was reported as restorable"
-            ),
+            (Some(Target::Latest), Some(newest)) => {
+                let checked = (ts >= newest.ts || is_reclaimed).then_some(());
+                let checked =
+                    checked.with_context(|| format!("`latest` has restored {ts}, but {newest:?} was reported as restorable"));
+                match &directory.bad_file {
+                    _ if !restore.is_copy && !directory.is_damaged => checked?,
+                    _ if restore.is_overridden.get() => {}
+                    // The end of an idle log adds nothing.
+                    _ if !self.clusters[newest.cluster].past.has_write_between(ts, newest.ts) => {}
+                    Some(bad) if bad.is_of_backup && !restore.is_copy => self.require(Guarantee::LatestBackup, checked)?,
+                    None if !restore.is_copy => {}
+                    _ => self.require(Guarantee::LogReach, checked)?,
+                }
+            }
             (Some(Target::Time(time)), Some(point)) => {
                 let window = self.clusters[point.cluster].past.window_of(time, CLOCK_MARGIN_MS);
                 ensure!(window.contains(ts), "it has restored {ts} for a time {window}");
@@ -209,9 +272,8 @@ impl World {
         }
         let of_backup = self.backup_at(&summary.location, ts).map(|backup| {
             let cluster = backup.snapshot.cluster;
-            let raw = Window::new(ts, self.clusters[cluster].past.window_of(backup.finished, 0).to);
             Origin {
-                raw,
+                finished: Some(self.clusters[cluster].past.window_of(backup.finished, 0).to),
                 ..Origin::at(cluster, ts)
             }
         });

@@ -1,13 +1,11 @@
 //! Compares the roles that the status reports with the writes that the stores accept, and follows the advice of the status.
 
 use anyhow::{Result, ensure};
-use bytes::Bytes;
-use client::{AbortKind, TxnOptions};
-use history::timeline::Kind;
 use pd::role::{Reason, ReasonKind, Role, Roles};
 
 use super::World;
 use super::cluster::{Cluster, keys};
+use super::readers::is_closed;
 use super::standbys::{Pair, Phase};
 use crate::process::below;
 use crate::step::{Action, Step};
@@ -23,11 +21,11 @@ impl World {
         }
         let keys = Vec::from_iter(keys(pair.keys));
         for &kind in pair.kinds() {
-            let (key, mut writable) = (&keys[below(keys.len())], 0);
+            let (key, mut writable) = (keys[below(keys.len())], 0);
             for side in sides {
                 // A role is recorded before its fence is set, and until it is lifted.
                 let mut reasons = side.reasons().await?;
-                let accepts = side.accepts_write(kind, key).await?;
+                let accepts = side.accepts_write(kind, key).await? == Some(true);
                 reasons.extend(side.reasons().await?);
                 ensure!(
                     accepts || !reasons.is_empty(),
@@ -55,7 +53,7 @@ impl World {
             return Ok(());
         };
         if let Err(error) = self.clusters[pair.source].write_something().await {
-            ensure!(error.downcast_ref().is_some_and(is_fenced), error);
+            ensure!(error.downcast_ref().is_some_and(is_closed), error);
         }
         self.check_roles().await
     }
@@ -80,7 +78,11 @@ impl World {
         let Some(pair) = self.pair.filter(|pair| pair.phase != Phase::Starting) else {
             return Ok(());
         };
-        let reasons = self.clusters[[pair.target, pair.source][step.pick % 2]].reasons().await?;
+        let asked = &self.clusters[[pair.target, pair.source][step.pick % 2]];
+        if !asked.servers.is_running() {
+            return Ok(());
+        }
+        let reasons = asked.reasons().await?;
         let Some(Reason { message, action, .. }) = reasons.first() else {
             return Ok(());
         };
@@ -104,21 +106,4 @@ impl Cluster {
     pub(super) async fn reasons(&self) -> Result<Vec<Reason>> {
         Ok(Roles::of(&self.jobs().await?).reasons())
     }
-
-    /// Deletes a neighbor of `key` that never exists.
-    async fn accepts_write(&self, kind: Kind, key: &str) -> Result<bool> {
-        let ((txn, raw), key) = (self.clients(key), Bytes::from(format!("{key}-probe")));
-        let outcome = match kind {
-            Kind::Txn => txn.write([(key, None)].into(), TxnOptions::default()).await.map(drop),
-            Kind::Raw => raw.delete(key).await,
-        };
-        match outcome {
-            Err(error) if is_fenced(&error) => Ok(false),
-            outcome => Ok(outcome.map(|()| true)?),
-        }
-    }
-}
-
-fn is_fenced(error: &client::Error) -> bool {
-    error.abort_kind() == Some(AbortKind::Fenced)
 }

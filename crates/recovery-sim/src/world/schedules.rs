@@ -38,6 +38,7 @@ impl World {
             self.directories[step.dir].keep = Some(KEEP);
         }
         let (has_log, goal) = (spec.is_continuous, self.clusters[on].now().await?);
+        let was_primary = self.clusters[on].is_primary();
         let last_run_id = link.list().await?.0.last_run_id;
         for edit in [
             edit::Kind::Create(spec),
@@ -49,6 +50,8 @@ impl World {
         let agent = self.supervise_agent(on);
         self.turn.aim_at(agent);
         let is_reached = async |world: &mut World| {
+            // Another step may have stopped the schedule.
+            world.turn.is_dropped |= find(&link, name).await?.is_none_or(|schedule| schedule.is_paused);
             world.supervise_agent(on);
             // `schedule run` waits for this.
             let is_awaited =
@@ -63,8 +66,8 @@ impl World {
                 .backups
                 .iter()
                 .filter(|backup| backup.dir == step.dir && backup.snapshot.cluster == on);
-            // A backup of a standby reads its recovery point, which can precede the request.
-            let is_standby = world.clusters[on].role == pd::role::Role::Standby;
+            // A backup of a standby or a fenced cluster reads its recovery point, which can precede the request.
+            let is_standby = !was_primary || !world.clusters[on].is_primary();
             ensure!(
                 own.any(|backup| is_standby || backup.snapshot.ts > goal),
                 "the requested run has succeeded, but its backup is older than {goal}"

@@ -6,12 +6,14 @@
 //!                      -> Promoting -> Promoted -> the same, and the old primary loses its later writes
 //! ```
 
+use std::collections::BTreeSet;
 use std::rc::Rc;
 
 use anyhow::{Context, Result, bail, ensure};
 use base::log::chain;
 use base::{Ts, runtime};
-use client::Api;
+use client::{Api, KeyRange, ScanOptions};
+use futures::TryStreamExt as _;
 use history::timeline::{Kind, State, View, Window};
 use pd::role::{Role, Roles};
 use recovery::follower::{RESTART_PAUSE, Stop};
@@ -21,11 +23,11 @@ use recovery::transfer::{self, Keys, Notice};
 use recovery::{Site, lease};
 
 use super::World;
-use super::cluster::{KINDS, site, zones};
+use super::cluster::{KINDS, overlap, site, zones};
 use super::operator::{Exit, TIMEOUT};
 use crate::process::{Process, Program};
 use crate::servers::TIMINGS;
-use crate::step::Step;
+use crate::step::{Step, ZONES};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Phase {
@@ -53,6 +55,8 @@ pub struct Pair {
     pub is_scheduled: bool,
     /// The target had data of its own.
     pub overwrites: bool,
+    /// The target has removed a keyspace that the source has.
+    pub has_conflict: bool,
 }
 
 /// `standby follow`, under a supervisor that restarts it after a failure.
@@ -74,6 +78,9 @@ impl Pair {
 impl World {
     /// Creates or resumes the standby, and waits until it has caught up. After a promotion, the old primary becomes the standby.
     pub(super) async fn run_standby(&mut self, step: Step) -> Result<()> {
+        if self.is_chained(step.on) {
+            return self.run_chain().await;
+        }
         match self.pair {
             None => {
                 let unrelated = self.resolve(1).await?;
@@ -89,7 +96,9 @@ impl World {
             Some(pair) if pair.is_following() => {}
             Some(_) => return Ok(()),
         }
-        let pair = *self.pair_mut();
+        let Some(pair) = self.pair.filter(Pair::is_following) else {
+            return Ok(());
+        };
         if step.pick % 2 == 1 && pair.keys.is_empty() && (!pair.overwrites || pair.phase == Phase::Following) {
             (self.pair_mut().is_scheduled, self.replication) = (true, None);
         }
@@ -100,13 +109,18 @@ impl World {
         let process = self.supervise_standby().await?;
         self.turn.aim_at(process);
         let is_reached = async |world: &mut World| {
+            // Another step may have promoted it.
+            if !world.pair.is_some_and(|now| now.since == pair.since && now.is_following()) {
+                world.turn.is_dropped = true;
+                return Ok(false);
+            }
             world.supervise_standby().await?;
             Ok(world.recovery_point(pair).await? >= goal)
         };
-        if self
-            .await_goal(|world| world.clusters[pair.source].is_settled(), is_reached)
-            .await?
-        {
+        let must_succeed = |world: &World| world.clusters[pair.source].is_settled() && !pair.has_conflict;
+        if self.await_goal(must_succeed, is_reached).await? {
+            self.clusters[pair.target].now().await?;
+            self.clusters[pair.target].past.begin_closure(Role::Standby, pair.keys);
             let pair = self.pair_mut();
             (pair.phase, pair.is_exclusive) = (Phase::Following, true);
             if step.pick == 6 && pair.keys.is_empty() {
@@ -149,10 +163,15 @@ impl World {
         if self.pair.is_none() {
             self.prepare_standby(Step { pick: 0, ..step }).await?;
         }
-        let Some((pair, mut replication)) = self.pair.zip(self.replication.take()) else {
-            return Ok(());
-        };
-        if step.pick % 2 == 1 || pair.phase != Phase::Following || !replication.program.process.is_alive() {
+        let is_following = self.pair.is_some_and(|pair| pair.phase == Phase::Following);
+        let replication = self.replication.take();
+        self.stop_replication(replication, is_following && step.pick.is_multiple_of(2))
+            .await
+    }
+
+    pub(super) async fn stop_replication(&mut self, replication: Option<Replication>, is_orderly: bool) -> Result<()> {
+        let Some(mut replication) = replication else { return Ok(()) };
+        if !is_orderly || !replication.program.process.is_alive() {
             self.count("killed");
             return Ok(());
         }
@@ -189,7 +208,7 @@ impl World {
         Ok(points.into_iter().min().unwrap_or_default())
     }
 
-    /// Returns true if a cluster was a standby in `window`, and a backup of it may hold `found`.
+    /// Returns true if a cluster was a standby in the view's window, and its recovery point may have held `found`.
     pub(super) fn is_state_of_standby(&self, cluster: usize, view: View, found: &State) -> bool {
         let has_had = |cluster: usize, keys: &'static str| {
             let mut found = found.clone();
@@ -197,14 +216,40 @@ impl World {
             let view = View::new(view.kind, keys, Window::up_to(Ts::MAX));
             self.clusters[cluster].past.timeline.check(view, &found).is_ok()
         };
+        let source_has_had = |keys| self.sources(cluster).into_iter().any(|source| has_had(source, keys));
         let periods = self.clusters[cluster].past.as_standby.iter();
         let mut periods = periods.filter(|period| period.window.overlaps(view.window));
         periods.any(|period| match (view.kind, period.keys) {
             // Raw keys are read as they are, also during the first copy.
             (Kind::Raw, keys) => keys.is_empty(),
-            (Kind::Txn, "") => has_had(period.source, view.prefix),
-            (Kind::Txn, keys) => zones(view.prefix).all(|zone| has_had(if zone == keys { period.source } else { cluster }, zone)),
+            (Kind::Txn, keys) if view.prefix.starts_with(keys) => source_has_had(view.prefix),
+            (Kind::Txn, keys) => {
+                let has_zone = |zone| {
+                    if zone == keys {
+                        source_has_had(zone)
+                    } else {
+                        has_had(cluster, zone)
+                    }
+                };
+                view.prefix.is_empty() && ZONES.into_iter().all(has_zone)
+            }
         })
+    }
+
+    /// Returns the clusters that a cluster follows or has last followed: its source, and that one's if it is at the end of the chain.
+    pub(super) fn sources(&self, cluster: usize) -> BTreeSet<usize> {
+        let of = |cluster: usize| self.clusters[cluster].past.as_standby.iter().map(|period| period.source);
+        let indirect = of(cluster).flat_map(of).filter(|source| *source != cluster);
+        of(cluster).chain(indirect).collect()
+    }
+
+    /// Returns true if a restore has begun on these keys in a cluster that `cluster` follows.
+    pub(super) fn is_source_restored(&self, cluster: usize, keys: &str) -> bool {
+        let restored = |source: usize| &self.clusters[source].past.restored;
+        self.sources(cluster)
+            .into_iter()
+            .flat_map(restored)
+            .any(|restored| overlap(restored, keys))
     }
 
     pub(super) fn pair_mut(&mut self) -> &mut Pair {
@@ -232,16 +277,17 @@ impl World {
         Ok(())
     }
 
+    /// Does nothing if the target has a restore that cannot finish.
     async fn begin_pair(&mut self, source: usize, target: usize, keys: &'static str) -> Result<()> {
         self.replication = None;
         self.finish_change(target).await?;
+        if self.clusters[target].change.is_some() {
+            return Ok(());
+        }
         let is_exclusive = self.pair.is_some_and(|old| old.phase == Phase::Switched);
-        let cluster = &mut self.clusters[target];
         let mut overwrites = false;
         if !is_exclusive {
-            for kind in KINDS {
-                overwrites |= !cluster.read(kind, keys).await?.is_empty();
-            }
+            overwrites = self.has_data(target, keys).await?;
             // The record of an earlier promotion protects the keys, until the operator removes it.
             let connections = site(target).connect().await?;
             for job in lease::list(&connections).await?.succeeded {
@@ -250,23 +296,56 @@ impl World {
                 }
             }
         }
-        let since = cluster.now().await?;
-        cluster.role = Role::Standby;
-        cluster.past.on_standby_started(source, keys, since);
         self.pair = Some(Pair {
-            source,
-            target,
-            keys,
-            phase: Phase::Starting,
             is_exclusive,
-            since,
-            is_scheduled: false,
             overwrites,
+            ..self.make_standby(source, target, keys).await?
         });
         Ok(())
     }
 
-    fn start_replication(&self, pair: Pair) -> Replication {
+    /// Gives an empty cluster the role of a standby.
+    pub(super) async fn make_standby(&mut self, source: usize, target: usize, keys: &'static str) -> Result<Pair> {
+        let has_conflict = keys.is_empty() && self.has_guest_conflict(source, target).await?;
+        let cluster = &mut self.clusters[target];
+        let since = cluster.now().await?;
+        (cluster.role, cluster.role_keys) = (Role::Standby, keys);
+        cluster.past.on_standby_started(source, keys, since);
+        Ok(Pair {
+            source,
+            target,
+            keys,
+            phase: Phase::Starting,
+            is_exclusive: false,
+            since,
+            is_scheduled: false,
+            overwrites: false,
+            has_conflict,
+        })
+    }
+
+    /// Returns true if a cluster may have keys, also some that its timeline lacks.
+    async fn has_data(&mut self, on: usize, keys: &str) -> Result<bool> {
+        let cluster = &mut self.clusters[on];
+        let mut has_data = !cluster.past.restored.is_empty() || !cluster.past.guest.is_empty() || cluster.role != Role::Primary;
+        // A failover during a switchover leaves the old primary fenced.
+        if !has_data {
+            let now = cluster.now().await?;
+            for zone in zones(keys) {
+                let ((txn, raw), range) = (cluster.clients(zone), KeyRange::prefix(zone));
+                has_data |= txn
+                    .snapshot(now)
+                    .scan(range.clone(), ScanOptions::default())
+                    .try_next()
+                    .await?
+                    .is_some();
+                has_data |= raw.scan(range, ScanOptions::default()).try_next().await?.is_some();
+            }
+        }
+        Ok(has_data)
+    }
+
+    pub(super) fn start_replication(&self, pair: Pair) -> Replication {
         let selection = self.clusters[pair.source].selection(pair.keys);
         let [source, target] = [pair.source, pair.target].map(|cluster| -> Site {
             let mut site = site(cluster);

@@ -2,6 +2,7 @@
 
 use anyhow::{Context, Result, ensure};
 use base::Ts;
+use history::timeline::Window;
 use pd::role::Role;
 use proto::ferrite_tenant::change::Kind;
 use proto::ferrite_tenant::grant::Scope;
@@ -10,7 +11,7 @@ use proto::ferrite_tenant::{
     Access, Change, ChangeRequest, Grant, GrantList, Priority, Revocation, RevokeCertificates, SetQuota, SetState,
 };
 use proto::keyspacepb::{KeyspaceMeta, KeyspaceState};
-use recovery::tenants::{self, Tenants};
+use recovery::tenants::Tenants;
 use recovery::{Connections, Site};
 use storage::ApiVersion;
 
@@ -18,6 +19,7 @@ use super::World;
 use super::changes::Origin;
 use super::past::{Setting, Settings};
 use super::standbys::{Pair, Phase};
+use crate::guarantee::Guarantee;
 use crate::step::{Action, Step, ZONES};
 
 /// A keyspace without data, beside those of the zones.
@@ -38,17 +40,15 @@ impl World {
         };
         let (current, cluster) = (self.tenants(on).await?, &mut self.clusters[on]);
         let is_on = setting.is_permanent() || !is_set(&current, setting);
+        let (from, role) = (cluster.now().await?, cluster.role);
         if setting == Setting::SpareKeyspace && spare_keyspace(&current).is_none() {
             if !cluster.is_settled() {
                 return Ok(());
             }
-            let keyspace = KeyspaceMeta {
-                id: SPARE_KEYSPACE,
-                name: "spare".to_owned(),
-                ..KeyspaceMeta::default()
-            };
-            tenants::create_keyspace(&Connections::new(cluster.pd()), &keyspace).await?;
+            cluster.create_keyspace(SPARE_KEYSPACE, "spare").await?;
         }
+        let toggle = cluster.past.toggles.len();
+        cluster.past.toggles.push((setting, is_on, Window::new(from, Ts::MAX)));
         // A new standby replaces the settings that its target had. One of a zone shares them with the target's own.
         let may_be_replaced =
             cluster.role == Role::Standby && self.pair.is_some_and(|pair| !pair.is_exclusive || !pair.keys.is_empty());
@@ -60,11 +60,13 @@ impl World {
         let exit = self.execute(on, async move |site| send_as_admin(&site, change).await).await?;
         // PD rejects the revocation of a grant that is already gone.
         let is_moot = self.turn.is_interrupted && !is_on && !is_set(&self.tenants(on).await?, setting);
+        self.turn.is_overtaken |= self.clusters[on].role != role;
         let is_done = self.judge(exit, must_succeed && !is_moot)?.is_some();
         let now = self.clusters[on].now().await?;
+        self.clusters[on].past.toggles[toggle].2.to = now;
         let settings = &mut self.clusters[on].past.settings;
         // If another change has interrupted this one, either may have been the last.
-        let is_overtaken = settings.remove(&setting).is_some();
+        let is_overtaken = settings.remove(&setting).is_some() || self.turn.is_overtaken;
         if is_done && (setting.is_permanent() || !(is_overtaken || may_be_replaced)) {
             settings.insert(setting, (is_on, now));
         } else if !is_done && !self.turn.is_interrupted {
@@ -95,6 +97,10 @@ impl World {
         self.check_has(pair.target, &due)
             .await
             .context("the standby lacks a change of its source")?;
+        if pair.keys.is_empty() && pair.phase != Phase::Switched {
+            self.check_nothing_is_early(pair.target, Origin::at(pair.source, point))
+                .await?;
+        }
         let target = &mut self.clusters[pair.target];
         let now = target.now().await?;
         target
@@ -105,19 +111,29 @@ impl World {
     }
 
     /// Every restore brings the revocations along. One of all keys into a new cluster brings all settings.
-    pub(super) async fn check_restored_settings(&self, on: usize, dir: usize, keys: &str, origins: &[Origin]) -> Result<()> {
-        let ([origin], directory) = (origins, &self.directories[dir]) else {
-            return Ok(());
-        };
-        if directory.is_damaged {
-            return Ok(());
-        }
-        let is_new = keys.is_empty() && !self.clusters[0].servers.is_running() && dir == 0 && directory.users.len() == 1;
+    pub(super) async fn check_restored_settings(&self, on: usize, origin: Origin, has_all: bool) -> Result<()> {
         let mut due = self.clusters[origin.cluster].past.settings.clone();
-        due.retain(|setting, (_, ts)| *ts <= origin.txn.from && (is_new || setting.is_permanent()));
+        due.retain(|setting, (_, ts)| *ts <= origin.ts && (has_all || setting.is_permanent()));
         self.check_has(on, &due)
             .await
-            .context("the restore lacks a change of its source")
+            .context("the restore lacks a change of its source")?;
+        if has_all && origin.finished.is_none() {
+            self.check_nothing_is_early(on, origin).await?;
+        }
+        Ok(())
+    }
+
+    async fn check_nothing_is_early(&self, on: usize, origin: Origin) -> Result<()> {
+        let past = &self.clusters[origin.cluster].past;
+        // A restore or a standby changes settings too.
+        if !past.is_unbroken_since("", origin.ts) || self.clusters[origin.cluster].change.is_some() {
+            return Ok(());
+        }
+        let checked = self.check_has(on, &past.settings_before_changes(origin.ts)).await;
+        self.require(
+            Guarantee::Timeline,
+            checked.context("a later change of the source has overtaken the data"),
+        )
     }
 
     async fn check_has(&self, on: usize, settings: &Settings) -> Result<()> {
@@ -210,7 +226,7 @@ fn revocation(number: usize) -> Revocation {
 }
 
 /// Unlike the change of a job, this one obeys the cluster's role.
-async fn send_as_admin(site: &Site, kind: Kind) -> Result<()> {
+pub async fn send_as_admin(site: &Site, kind: Kind) -> Result<()> {
     let cluster = site.connect().await?;
     let request = ChangeRequest {
         cluster_id: cluster.id(),
