@@ -81,7 +81,9 @@ pub struct World {
     void: Guarantees,
     /// From when on all stores use the newest cluster level.
     upgraded: Option<MonoTime>,
-    /// Those that have not begun.
+    /// How many outer steps are paused.
+    pauses: usize,
+    /// The steps that have not begun.
     steps: VecDeque<Step>,
     turn: Turn,
 }
@@ -108,6 +110,7 @@ impl World {
             is_ending: false,
             void: waived,
             upgraded: (shape.level == ClusterLevel::NEWEST).then_some(MonoTime(0)),
+            pauses: 0,
             steps: VecDeque::new(),
             turn: Turn::new(Step::plain(Action::Wait)),
         }

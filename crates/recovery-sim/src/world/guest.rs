@@ -74,12 +74,13 @@ impl World {
         // A step within this one must know that the stores may destroy the keys.
         self.clusters[step.on].past.timeline.add_break(NAME, Window::up_to(now));
         let exit = self.execute(step.on, command).await?;
+        let is_primary = is_primary && self.clusters[step.on].is_primary();
         let is_done = self.judge(exit, is_primary)?.is_some();
         ensure!(
             !(is_done && was_standby && is_standby(&self.clusters[step.on]) && !self.turn.is_interrupted),
             "a standby has removed a keyspace"
         );
-        if is_done && is_primary && self.clusters[step.on].is_primary() {
+        if is_done && is_primary {
             let now = self.clusters[step.on].now().await?;
             self.clusters[step.on].past.set_guest(Some(false), now);
         }

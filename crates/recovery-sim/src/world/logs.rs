@@ -57,8 +57,8 @@ impl World {
             Some(Err(error)) => Exit::Failed(error.into()),
             None => Exit::Killed,
         };
-        // The follower of a schedule may have the log.
-        let is_undisturbed = !self.turn.is_interrupted && self.clusters[cluster].agents.is_none();
+        // This follower may be the paused process, and that of a schedule may have the log.
+        let is_undisturbed = !self.turn.is_interrupted && self.pauses == 0 && self.clusters[cluster].agents.is_none();
         if let Some(ts) = self.judge(exit, is_undisturbed && self.must_log(step))? {
             self.directories[step.dir].promises.push(Point {
                 cluster,

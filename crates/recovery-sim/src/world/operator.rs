@@ -260,7 +260,9 @@ impl World {
             Box::pin(self.settle_change(on)).await?;
         }
         let pair = self.pair;
+        self.pauses += 1;
         self.perform_next().await?;
+        self.pauses -= 1;
         if self.turn.is_command && !(self.resume_promotion(pair) && self.resume_change().await?) {
             self.journal.note("kill the paused command");
             self.turn.is_dropped = true;

@@ -96,7 +96,9 @@ impl World {
             Ok(())
         };
         let exit = self.execute(step.on, command).await?;
-        self.judge(exit, true).map(drop)
+        // Another step may have started a follower.
+        let must_succeed = self.clusters[step.on].followers[step.dir].is_none();
+        self.judge(exit, must_succeed).map(drop)
     }
 
     /// Kills an agent with its workers. Its successor starts a little later, or with the next schedule.
