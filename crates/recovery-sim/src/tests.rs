@@ -83,12 +83,46 @@ const FINDS: &[(u64, &str)] = &[
     (388, "switch-over:pick=5:abandon@388,fail-over:pick=5"),
 ];
 
-/// The product does not keep the named guarantees yet.
-fn model() -> Model {
-    Model {
-        waived: Guarantee::all().collect(),
-    }
-}
+/// Each guarantee with the sequences that violate it in release 0.6.0, and their seeds.
+const VIOLATIONS: &[(Guarantee, u64, &str)] = &[
+    (Guarantee::ClosedJobs, 0, "backup,restore:abandon@280"),
+    (Guarantee::ClosedRoles, 0, "switch-over"),
+    (
+        Guarantee::StandbyReads,
+        2,
+        "standby,stop-standby:pick=1,write,standby:abandon@173",
+    ),
+    (
+        Guarantee::WholeStandbys,
+        1,
+        "standby,backup:keys=a,restore:keys=a:abandon@230,wait:pick=2,backup:on=1:dir=1",
+    ),
+    (Guarantee::SourceTime, 0, "follow,switch-over,wait:pick=3"),
+    (Guarantee::Settled, 0, "backup,die,restore:keys=a"),
+    (
+        Guarantee::Timeline,
+        1,
+        "add-keyspace,standby,die:pick=6,remove-keyspace,fail-over:pick=1",
+    ),
+    (
+        Guarantee::Timeline,
+        1,
+        "standby,die:pick=6,tenant:pick=4,wait:pick=1,fail-over:pick=1",
+    ),
+    (Guarantee::Leases, 0, "lock,wait,lock,flashback:pick=3"),
+    (Guarantee::Leases, 0, "lock,backup,lock,restore"),
+    (Guarantee::RawSnapshot, 0, "backup:pause@60,write"),
+    (Guarantee::EtcdKeys, 0, "backup"),
+    (Guarantee::AllKeyspaces, 1, "add-keyspace,backup:pause@50,remove-keyspace"),
+    (Guarantee::LatestBackup, 0, "follow,stop-follower,backup,corrupt-file:pick=1"),
+    (Guarantee::LogReach, 0, "follow,write,wait,kill-follower,lose-file:pick=2"),
+    (Guarantee::LogReach, 8, "follow,wait:pick=7,copy-files:pick=7"),
+    (Guarantee::Catalog, 0, "backup,lose-file"),
+    (Guarantee::Catalog, 0, "follow,stop-follower,lose-backups"),
+    (Guarantee::Prune, 0, "backup,backup,corrupt-file,prune"),
+    (Guarantee::Refusal, 43, "delete-range,backup,restore-trial"),
+    (Guarantee::TenantRestore, 1, "follow,restore-trial:pick=6"),
+];
 
 fn must_pass(run: &Run) {
     assert!(run.failure.is_none(), "{run}");
@@ -96,12 +130,12 @@ fn must_pass(run: &Run) {
 
 #[test]
 fn random_sequences_pass() {
-    (0..7).for_each(|seed| must_pass(&model().draw(seed)));
+    (0..7).for_each(|seed| must_pass(&Model::default().draw(seed)));
 }
 
 #[test]
 fn a_sample_of_the_pairs_passes() {
-    let runs = Pair::all(0).step_by(701).flat_map(|pair| model().pair(pair, 40));
+    let runs = Pair::all(0).step_by(701).flat_map(|pair| Model::default().pair(pair, 40));
     let interrupted: u64 = runs.inspect(must_pass).map(|run| run.counts.sum("interrupted")).sum();
     assert!(interrupted > 2, "only {interrupted} commands were interrupted");
 }
@@ -109,21 +143,32 @@ fn a_sample_of_the_pairs_passes() {
 #[test]
 fn earlier_finds_stay_fixed() {
     for (seed, steps) in FINDS {
-        must_pass(&model().replay(*seed, steps.parse().unwrap()));
+        must_pass(&Model::default().replay(*seed, steps.parse().unwrap()));
+    }
+}
+
+#[test]
+fn every_guarantee_holds_where_it_was_violated() {
+    assert!(Guarantee::all().all(|guarantee| VIOLATIONS.iter().any(|row| row.0 == guarantee)));
+    for (_, seed, steps) in VIOLATIONS {
+        must_pass(&Model::default().replay(*seed, steps.parse().unwrap()));
     }
 }
 
 #[test]
 fn a_seed_determines_its_run() {
     for seed in 8..10 {
-        assert_eq!(model().draw(seed).lines, model().draw(seed).lines);
+        assert_eq!(Model::default().draw(seed).lines, Model::default().draw(seed).lines);
     }
 }
 
 #[test]
 fn a_killed_command_is_finished_by_its_repetition() {
     for (seed, steps) in (0..).zip(["backup:kill@0", "backup,restore:kill@0", "wait,flashback:pick=3:kill@0"]) {
-        let runs = model().sweep(seed, steps.parse().unwrap(), 29).inspect(must_pass).count();
+        let runs = Model::default()
+            .sweep(seed, steps.parse().unwrap(), 29)
+            .inspect(must_pass)
+            .count();
         assert!(runs > 2, "{steps} was interrupted only {runs} times");
     }
 }
@@ -134,7 +179,7 @@ fn every_injected_bug_is_found() {
     for (bug, steps, symptom) in BUGS {
         let [sound, broken] = [None, Some(*bug)].map(|injected| {
             base::injected_bugs::inject(injected);
-            model().replay(1, steps.parse().unwrap())
+            Model::default().replay(1, steps.parse().unwrap())
         });
         must_pass(&sound);
         assert!(
@@ -147,7 +192,7 @@ fn every_injected_bug_is_found() {
 /// The seeds have several agents, and decide which of their processes is frozen.
 #[test]
 fn a_divided_standby_that_ignores_its_slowest_part_is_found() {
-    let run = |seed| model().replay(seed, "fail-over:pick=3".parse().unwrap());
+    let run = |seed| Model::default().replay(seed, "fail-over:pick=3".parse().unwrap());
     base::injected_bugs::inject(Some("standby-ignores-slow-part"));
     let is_found = |seed: &u64| {
         run(*seed)
