@@ -50,6 +50,8 @@ impl BackupService {
         slot.run(scan).await.map_err(read_error)
     }
 
+    /// Fails if a pair could not be staged. A restore calls this before it deletes anything.
+    ///
     /// Holds one file at a time, and the hashes of the keys of the earlier ones.
     pub(super) async fn sum_files(&self, request: ChecksumFilesRequest) -> Served<Checksum> {
         let filter = Filter {
@@ -69,6 +71,7 @@ impl BackupService {
             let (source, is_last) = (self.load(&slot, stored, false).await?, index + 1 == count);
             let read = move || {
                 let added = filter.for_each(&source, |version| {
+                    filter.check_stageable(&source, version)?;
                     let hash = xxh3_128(version.key);
                     let is_newest = if is_last { !seen.contains(&hash) } else { seen.insert(hash) };
                     if is_newest {

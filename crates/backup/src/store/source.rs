@@ -162,12 +162,29 @@ impl Filter {
             } else {
                 prefixes.rewrite_key(version.key)
             };
-            let key = match (rewritten, family) {
-                (None, _) => return Ok(()),
-                (Some(key), Family::Txn) => codec::encode_bytes(&key).into(),
-                (Some(key), _) => storage::raw::api::region_key(api, key.into())?,
+            let key: Bytes = match rewritten {
+                None => return Ok(()),
+                Some(key) if span::is_encoded(api, family) => codec::encode_bytes(&key).into(),
+                Some(key) => key.into(),
             };
             select(Version { key: &key, ..version })
+        })
+    }
+
+    /// Fails if the stores would reject a pair that [`Filter::for_each`] has passed on.
+    pub fn check_stageable(&self, source: &Source, version: Version) -> Served<()> {
+        let Version { key, value, .. } = version;
+        let checked = match self.span.family() {
+            Family::Txn => Writer::check_txn(self.api, &source.user_key(key)?, value, version.start_ts, version.commit_ts),
+            _ => Writer::check_stored(self.api, key, value),
+        };
+        checked.map_err(|error| {
+            let (place, advice) = match self.rewrite {
+                Some(_) => (" under its new prefix", "choose a shorter prefix, or select other keys"),
+                None => ("", "select other keys"),
+            };
+            let (path, error) = (source.directory.show(&source.name), base::log::chain(&error));
+            Error::Infeasible(format!("a pair of {path} cannot be stored{place} ({error}); {advice}")).into()
         })
     }
 

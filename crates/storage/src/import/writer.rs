@@ -17,6 +17,8 @@ use crate::raw::{self, api};
 use crate::txn::keys::Keys;
 
 const FILE_BYTES_MAX: u64 = 4 << 30;
+/// The limit of a staged file's format.
+const VALUE_BYTES_MAX: usize = 64 << 20;
 const UUID_BYTES_MAX: usize = 64;
 
 /// Writes one staged file. Keys must ascend. Every method may block, and dropping the writer deletes the file.
@@ -62,6 +64,18 @@ impl Writer {
             slot,
             _open,
         })
+    }
+
+    /// Fails if [`Writer::put_txn`] would reject the version, whatever the file holds.
+    pub fn check_txn(api: ApiVersion, key: &[u8], value: Option<&[u8]>, start_ts: Ts, commit_ts: Ts) -> Result<()> {
+        check_version(api, key, start_ts, commit_ts)?;
+        check_value(value)
+    }
+
+    /// Fails unless a raw pair in its stored form can be staged, and a client can name its key.
+    pub fn check_stored(api: ApiVersion, region_key: &[u8], stored: Option<&[u8]>) -> Result<()> {
+        api::region_key(api, api::user_key(api, Bytes::copy_from_slice(region_key))?)?;
+        check_value(stored)
     }
 
     /// Adds a committed version of a transactional key. `None` is a delete. The versions of one key go from new to old.
@@ -168,10 +182,7 @@ impl Writer {
     }
 
     fn admit_version(&mut self, key: &[u8], start_ts: Ts, commit_ts: Ts) -> Result<()> {
-        Keys::containing(self.api, key)?.check(key)?;
-        if start_ts == Ts(0) || commit_ts < start_ts {
-            return Err(Error::Invalid("a version requires 0 < start_ts <= commit_ts"));
-        }
+        check_version(self.api, key, start_ts, commit_ts)?;
         self.content.commits = widen(self.content.commits, Some((commit_ts, commit_ts)));
         Ok(())
     }
@@ -201,4 +212,17 @@ impl Writer {
             .add(cf, key, value)
             .map_err(|error| Error::of_file(self.store, error))
     }
+}
+
+fn check_version(api: ApiVersion, key: &[u8], start_ts: Ts, commit_ts: Ts) -> Result<()> {
+    Keys::containing(api, key)?.check(key)?;
+    if start_ts == Ts(0) || commit_ts < start_ts {
+        return Err(Error::Invalid("a version requires 0 < start_ts <= commit_ts"));
+    }
+    Ok(())
+}
+
+fn check_value(value: Option<&[u8]>) -> Result<()> {
+    let fits = value.is_none_or(|value| value.len() <= VALUE_BYTES_MAX);
+    fits.then_some(()).ok_or(Error::Invalid("a value exceeds 64 MiB"))
 }
