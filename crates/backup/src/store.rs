@@ -4,8 +4,10 @@ mod br;
 mod checksum;
 mod downloads;
 mod export;
+mod journals;
 mod pace;
 mod paths;
+mod replay;
 mod restore;
 mod runs;
 mod service;
@@ -17,10 +19,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use base::{ByteSize, ClusterId, RegionId, StoreId, runtime};
+use base::{ByteSize, ClusterId, RegionId, StoreId, WallTime, runtime};
 use engine::Cf;
 use engine::kv::{self, Kv, RegionSnapshot, view};
 use futures::future::BoxFuture;
+use parking_lot::Mutex;
 use proto::backup::StorageBackend;
 use proto::errorpb;
 use proto::ferrite_backup::{Family, RegionSpan, Span};
@@ -28,6 +31,7 @@ use proto::metapb::Region;
 use storage::ApiVersion;
 use storage::call::{Call, OpKind};
 use storage::error::{UNDETERMINED, WireError, of_region};
+use storage::feed::Feeds;
 use storage::import::{self, Importer};
 use storage::txn::Txn;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -55,6 +59,7 @@ pub struct Parts {
     pub kv: Arc<dyn Kv>,
     pub txn: Arc<Txn>,
     pub importer: Arc<Importer>,
+    pub feeds: Arc<Feeds>,
     pub led_regions: Box<dyn Fn() -> Vec<Arc<Region>> + Send + Sync>,
     /// Measures the free disk space, including the reserve. May block.
     pub free_space: Box<dyn Fn() -> std::io::Result<ByteSize> + Send + Sync>,
@@ -81,6 +86,8 @@ pub struct BackupService {
     downloads: Arc<downloads::Downloads>,
     clients: Arc<Clients>,
     runs: Arc<runs::Runs>,
+    holds: Arc<Mutex<journals::Holds>>,
+    started: WallTime,
 }
 
 /// The right to use one thread and to hold one file in memory.
@@ -100,6 +107,8 @@ impl BackupService {
             downloads: Arc::new(downloads::Downloads::new(parts.download_cache)),
             clients: Arc::default(),
             runs: Arc::default(),
+            holds: Arc::new(Mutex::new(journals::Holds::new(runtime::now()))),
+            started: runtime::wall(),
             parts: Arc::new(parts),
         }
     }
@@ -143,12 +152,20 @@ impl BackupService {
     }
 
     fn begin(&self, target: RegionSpan) -> Served<(Call, Span)> {
-        if target.cluster_id != self.parts.cluster.0 {
-            return Err(WireError::Text(format!("this store is not in cluster {}", target.cluster_id)));
+        self.check_cluster(target.cluster_id)?;
+        Ok((self.call(&target), valid_span(target.span)?))
+    }
+
+    fn check_cluster(&self, id: u64) -> Served<()> {
+        if id != self.parts.cluster.0 {
+            return Err(WireError::Text(format!("this store is not in cluster {id}")));
         }
-        let span = valid_span(target.span)?;
+        Ok(())
+    }
+
+    fn call(&self, target: &RegionSpan) -> Call {
         let now = runtime::now();
-        let call = Call {
+        Call {
             ctx: kv::Context {
                 region: RegionId(target.region_id),
                 epoch: target.epoch.unwrap_or_default(),
@@ -159,8 +176,7 @@ impl BackupService {
             now,
             wall: self.parts.txn.expiry_clock().time_at(now),
             deadline: now + REGION_TIMEOUT,
-        };
-        Ok((call, span))
+        }
     }
 }
 

@@ -256,6 +256,8 @@ pub async fn restore(global: &Args, out: &mut Output<impl Write>, args: &Restore
             ("starts_enforcing_grants", plan.starts_enforcing_grants.into()),
             ("new_grants", plan.new_grants.into()),
             ("new_quotas", plan.new_quotas.into()),
+            ("new_etcd_keys", plan.new_etcd_keys.into()),
+            ("replaced_etcd_keys", plan.replaced_etcd_keys.into()),
             ("changed_rules", plan.changed_rules.clone().into()),
             ("changed_settings", plan.changed_settings.clone().into()),
             ("down_stores", plan.down_stores.clone().into()),
@@ -364,6 +366,12 @@ fn print_plan(plan: &Plan) {
     }
     if plan.new_grants + plan.new_quotas > 0 {
         eprintln!("  add grants: {}, and quotas: {}", plan.new_grants, plan.new_quotas);
+    }
+    if plan.replaced_etcd_keys > 0 {
+        eprintln!("  REPLACE or DELETE etcd keys: {}", plan.replaced_etcd_keys);
+    }
+    if plan.new_etcd_keys > 0 {
+        eprintln!("  add etcd keys: {}", plan.new_etcd_keys);
     }
     for setting in &plan.changed_settings {
         eprintln!("  set {setting}");

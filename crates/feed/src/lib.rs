@@ -52,3 +52,6 @@ pub use outbox::{Charge, Outbox, Quota};
 pub use request::{Dialect, Registration, check_bounds};
 pub use rows::RawFormat;
 pub use scan::{Chunk, Scan};
+
+/// Marks the timestamp of a journaled range that has not opted in to feeds. A backup journals it only while it copies its keys.
+pub const TEMPORARY_JOURNAL: u64 = 1 << 63;

@@ -2,6 +2,8 @@
 
 mod digests;
 mod exporter;
+mod raw;
+mod restores;
 mod snapshot;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -10,15 +12,19 @@ use std::time::Duration;
 use backup::catalog::pruning_marker;
 use backup::data_file::stored_files;
 use backup::directory::{Directory, Listing};
+use backup::log::clock;
 use backup::ownership::{self, Ownership, mark_of};
 use backup::stored::{Backup, is_removed};
 use backup::summary::{BR_INDEX, MANIFEST, STARTED, Summary};
 use backup::tikv::{self, TikvBackup};
 use backup::{Coverage, Error, Location, Progress, ReadOptions, Report, Result, envelope, random_id, sections, span};
 use base::Ts;
+use base::level::gates;
 use futures::{StreamExt, stream};
 use parking_lot::Mutex;
-use proto::ferrite_backup::{Base, Format, Manifest};
+use prost::Message;
+use proto::error_code::ErrorCode;
+use proto::ferrite_backup::{self, Base, Family, Format, Manifest, RunningBackup};
 use storage::ApiVersion;
 
 use self::exporter::Contents;
@@ -26,7 +32,7 @@ use self::snapshot::Survey;
 use crate::gc_hold::{GcHold, Scope};
 use crate::kind::{self, Kind};
 use crate::lease::Lease;
-use crate::metadata::Metadata;
+use crate::metadata::{Metadata, etcd};
 use crate::owner::{Owner, marks};
 use crate::tenants::{self, Tenants};
 use crate::{Cluster, Outcome, Selection, history};
@@ -77,6 +83,13 @@ struct Job<'a> {
     isolates_keyspaces: bool,
     /// The stores read only the keys that have changed since the base. See [`digests`].
     skips_unchanged: bool,
+    /// The cluster level allows a snapshot of the [`raw`] keys.
+    can_be_whole: bool,
+    /// The copy of the raw keys has not reached its snapshot yet.
+    reads_journal: bool,
+    lost_copies: Mutex<raw::LostCopies>,
+    /// About the current snapshot.
+    warnings: Mutex<Vec<String>>,
 }
 
 /// Takes a backup, or finishes the one that was interrupted at the same location.
@@ -97,8 +110,18 @@ pub async fn create(cluster: &Cluster, options: &CreateOptions, report: Report<'
     if is_resumed {
         job.resume().await?;
     }
-    let (subject, spans) = (options.to.to_string(), job.header.spans.clone());
-    Lease::hold(cluster, proto::jobs::BACKUP, subject, spans, async |lease| {
+    let allowed = RunningBackup {
+        allows_partial_restores: job.can_be_whole,
+        isolates_keyspaces: job.can_be_whole && job.isolates_keyspaces,
+    };
+    let record = ferrite_backup::Job {
+        kind: proto::jobs::BACKUP.to_owned(),
+        subject: options.to.to_string(),
+        spans: job.header.spans.clone(),
+        checkpoint: allowed.encode_to_vec().into(),
+        ..ferrite_backup::Job::default()
+    };
+    Lease::hold_job(cluster, record, async |lease| {
         let report = |progress: Progress| {
             lease.set_progress(progress);
             report(progress);
@@ -117,34 +140,22 @@ async fn run_until_readable(job: &mut Job<'_>, lease: &Lease<'_>, mut is_resumed
         if !is_resumed && job.options.format == Format::Ferrite {
             job.header.sections = exporter::plan(job.cluster, &job.header.spans).await?;
         }
-        let mut survey = Survey::take(job.cluster, &job.header.spans).await?;
-        if job.isolates_keyspaces {
-            survey.isolate_keyspaces(&mut job.header.incomplete_keyspaces, !job.options.is_log_base);
-        }
-        survey.check_restores()?;
-        survey.check_flashbacks()?;
-        if !is_resumed {
-            survey.choose(&mut job.header, !job.options.is_log_base).await?;
-            if let Some(base) = &job.base {
-                survey.check_increment(&job.header, base)?;
-            }
-            job.header.lineage = Some(marks::extend_lineage(job.cluster).await?);
-        }
-        if let Some(base) = &job.base {
-            let is_in_doubt = survey.may_have_changed(snapshot::oldest_ts(&base.manifest));
-            // A base that the cluster does not remember may be that of a copy. The digests of all keys then decide.
-            let lineage = job.header.lineage.as_ref().zip(mark_of(&base.manifest));
-            let is_own = lineage.is_some_and(|(lineage, mark)| lineage.marks.contains(mark));
-            job.skips_unchanged = is_own && !is_in_doubt;
-        }
-        lease.set_snapshot_ts(Ts(job.header.snapshot_ts));
-        let reason = if is_resumed && survey.is_restored_since(snapshot::oldest_ts(&job.header)) {
-            "a restore has changed its keys since it started".to_owned()
+        let mut survey = if is_resumed {
+            job.survey(false).await?
         } else {
-            match run(job, is_resumed, report).await {
+            job.choose_first_snapshot().await?
+        };
+        lease.set_snapshot_ts(Ts(job.header.snapshot_ts));
+        let has_snapshot = is_resumed && !raw::lacks_snapshot(&job.header);
+        let reason = if has_snapshot && survey.is_restored_since(snapshot::oldest_ts(&job.header)) {
+            "a restore has changed its keys since it started".to_owned()
+        } else if is_resumed && job.cannot_become_whole().await? {
+            "an earlier release has started it, without a snapshot of its raw and etcd keys".to_owned()
+        } else {
+            match Box::pin(run(job, lease, &mut survey, is_resumed, report)).await {
                 Ok(summary) => {
                     warnings.extend(survey.warnings(&job.header));
-                    warnings.extend(job.removal_warnings(&summary));
+                    warnings.append(&mut job.warnings.lock());
                     return Ok(Outcome {
                         summary,
                         resumed_files: is_resumed.then(|| *job.resumed_files.lock()),
@@ -154,37 +165,38 @@ async fn run_until_readable(job: &mut Job<'_>, lease: &Lease<'_>, mut is_resumed
                     });
                 }
                 Err(error) if history::is_broken_read(&error) => error.to_string(),
+                Err(Error::Unfinished(text)) if ErrorCode::decode(&text) == ErrorCode::BrokenHistory => {
+                    ErrorCode::detach(&text).0.to_owned()
+                }
                 Err(error) => return Err(error),
             }
         };
         job.start_over(&reason).await?;
         if job.abandoned.len() == SNAPSHOTS_MAX {
-            return Err(Error::Unfinished(format!(
-                "the backup has lost {SNAPSHOTS_MAX} snapshots in a row ({reason}); repeat the command when no range deletion or \
-                 ingestion is running"
-            )));
+            return Err(too_many_snapshots(&reason));
         }
         warnings.push(format!("the backup started over at a new snapshot ({reason})"));
         is_resumed = false;
     }
 }
 
-async fn run(job: &Job<'_>, is_resumed: bool, report: Report<'_>) -> Result<Summary> {
-    let (options, oldest_ts) = (job.options, snapshot::oldest_ts(&job.header));
-    let base_ts = job.base.as_ref().map(|base| snapshot::oldest_ts(&base.manifest));
-    let (hold, held_ts) = (job.gc_hold(), base_ts.unwrap_or(oldest_ts));
-    hold.set(held_ts, GC_HOLD_TTL)
+async fn run<'a>(
+    job: &mut Job<'a>,
+    lease: &Lease<'_>,
+    survey: &mut Survey<'a>,
+    is_resumed: bool,
+    report: Report<'_>,
+) -> Result<Summary> {
+    let (options, hold) = (job.options, job.gc_hold());
+    job.reads_journal = raw::lacks_snapshot(&job.header);
+    hold.set(job.held_ts(), GC_HOLD_TTL)
         .await
         .map_err(|error| match (&error, &job.base) {
             (Error::Collected(_), _) if is_resumed => job.cannot_resume(error.to_string()),
             (Error::Collected(_), Some(base)) => bad_base(base, format!("{error}; take a full backup with --keep-history")),
             _ => error,
         })?;
-    let written = tokio::select! {
-        biased;
-        error = hold.keep_renewing(held_ts, GC_HOLD_TTL) => Err(error),
-        written = job.write(!is_resumed, report) => written,
-    };
+    let written = job.write(lease, survey, is_resumed, report).await;
     if let Err(error) = written {
         // There is nothing to resume in these cases.
         let is_final = matches!(error, Error::Base { .. } | Error::NoData(_) | Error::Removed { .. });
@@ -195,7 +207,7 @@ async fn run(job: &Job<'_>, is_resumed: bool, report: Report<'_>) -> Result<Summ
         return Err(error);
     }
     match options.keep_history {
-        Some(time) => hold.set(oldest_ts, time).await?,
+        Some(time) => hold.set(snapshot::oldest_ts(&job.header), time).await?,
         None => hold.release_or_expire().await,
     }
     Ok(match options.format {
@@ -213,6 +225,97 @@ impl<'a> Job<'a> {
             Scope::of(&self.header.spans),
             format!("backup-{}", self.header.id),
         )
+    }
+
+    /// Returns the oldest timestamp whose history the backup still needs.
+    fn held_ts(&self) -> Ts {
+        let oldest = snapshot::oldest_ts(self.base.as_ref().map_or(&self.header, |base| &base.manifest));
+        let journal = self.header.raw.filter(|_| self.reads_journal);
+        journal.map_or(oldest, |raw| oldest.min(Ts(raw.copied_after_ts)))
+    }
+
+    async fn holding_gc<T>(&self, work: impl Future<Output = Result<T>>) -> Result<T> {
+        let hold = self.gc_hold();
+        tokio::select! {
+            biased;
+            error = Box::pin(hold.keep_renewing(self.held_ts(), GC_HOLD_TTL)) => Err(error),
+            outcome = Box::pin(work) => outcome,
+        }
+    }
+
+    /// The snapshot is final unless there are raw keys to copy.
+    async fn choose_first_snapshot(&mut self) -> Result<Survey<'a>> {
+        if !self.can_be_whole {
+            return self.survey(true).await;
+        }
+        let deletions = raw::Deletions::read(self.cluster).await?;
+        let survey = self.survey(true).await?;
+        self.header.raw = Some(raw::plan(self.cluster, &self.header.spans, deletions, survey.now).await?);
+        if raw::lacks_snapshot(&self.header) {
+            self.header.etcd = None;
+        }
+        Ok(survey)
+    }
+
+    /// Checks that the keys can be backed up. With `chooses`, gives the header a new snapshot.
+    async fn survey(&mut self, chooses: bool) -> Result<Survey<'a>> {
+        self.wait_for_restores().await?;
+        let now = if chooses {
+            self.header.incomplete_keyspaces.clear();
+            self.warnings.lock().clear();
+            self.read_etcd_keys().await?
+        } else {
+            self.cluster.timestamp().await?
+        };
+        let mut survey = Survey::take(self.cluster, &self.header.spans, now).await?;
+        if self.isolates_keyspaces {
+            survey.isolate_keyspaces(&mut self.header.incomplete_keyspaces, !self.options.is_log_base);
+        }
+        survey.check_restores()?;
+        survey.check_flashbacks()?;
+        if chooses {
+            survey.choose(&mut self.header, !self.options.is_log_base).await?;
+            if let Some(base) = &self.base {
+                survey.check_increment(&self.header, base)?;
+            }
+            self.header.lineage = Some(marks::extend_lineage(self.cluster).await?);
+        }
+        if let Some(base) = &self.base {
+            let is_in_doubt = survey.may_have_changed(snapshot::oldest_ts(&base.manifest));
+            // A base that the cluster does not remember may be that of a copy. The digests of all keys then decide.
+            let lineage = self.header.lineage.as_ref().zip(mark_of(&base.manifest));
+            let is_own = lineage.is_some_and(|(lineage, mark)| lineage.marks.contains(mark));
+            self.skips_unchanged = is_own && !is_in_doubt;
+        }
+        Ok(survey)
+    }
+
+    /// Returns a new timestamp. A backup of the whole cluster gets the clients' etcd keys as they were then.
+    async fn read_etcd_keys(&mut self) -> Result<Ts> {
+        if !self.header.spans.iter().all(span::is_unbounded) {
+            return self.cluster.timestamp().await;
+        }
+        let state = etcd::read_state(self.cluster).await?;
+        if self.options.format == Format::Ferrite {
+            if !state.is_exact {
+                self.warn("the etcd keys change without a pause, so the backup has them as they were just before its snapshot");
+            }
+            self.header.etcd = Some(state.keys);
+        } else if let count @ 1.. = state.keys.pairs.len() {
+            self.warn(format!(
+                "TiKV's format cannot store the {count} etcd keys of clients; Ferrite's format does"
+            ));
+        }
+        Ok(state.ts)
+    }
+
+    /// Returns true if the backup was started without a snapshot of keys that the cluster has.
+    async fn cannot_become_whole(&self) -> Result<bool> {
+        let Manifest { spans, raw, etcd, .. } = &self.header;
+        let lacks_etcd = etcd.is_none() && self.options.format == Format::Ferrite && spans.iter().all(span::is_unbounded);
+        Ok(raw.is_none()
+            && ((self.can_be_whole && raw::has_keys(self.cluster, spans).await?)
+                || (lacks_etcd && !etcd::read_state(self.cluster).await?.keys.pairs.is_empty())))
     }
 
     /// The header gets its snapshot later, because the wait for the lease may outlast a restore.
@@ -257,6 +360,7 @@ impl<'a> Job<'a> {
         let has_all_keyspaces = cluster.api == ApiVersion::V2 && spans.iter().all(span::is_unbounded);
         let isolates_keyspaces = has_all_keyspaces && options.format == Format::Ferrite;
         let owner = Owner::of_parent(cluster, &directory).await?;
+        let level = backup::remote::retry(async || Ok(cluster.pd().cluster_level().await?)).await?;
         let header = Manifest {
             branch: owner.as_ref().map_or(0, |owner| owner.branch().0),
             id: random_id(),
@@ -283,12 +387,23 @@ impl<'a> Job<'a> {
             abandoned: Vec::new(),
             isolates_keyspaces,
             skips_unchanged: false,
+            can_be_whole: level.has(gates::WHOLE_BACKUPS),
+            reads_journal: false,
+            lost_copies: Mutex::default(),
+            warnings: Mutex::default(),
         })
     }
 
     /// Adopts the snapshot and the sections of an interrupted run.
     async fn resume(&mut self) -> Result<()> {
-        let (started, _) = self.directory.read_message::<Manifest>(STARTED).await?;
+        let (mut started, _) = self.directory.read_message::<Manifest>(STARTED).await?;
+        if raw::lacks_snapshot(&started) {
+            match self.directory.read_message(&raw::header_file(&started.id)).await {
+                Ok((header, _)) => started = header,
+                Err(Error::Missing { .. }) => {}
+                Err(error) => return Err(error),
+            }
+        }
         if started.format != self.header.format {
             return Err(self.cannot_resume("it has another format".to_owned()));
         }
@@ -314,26 +429,48 @@ impl<'a> Job<'a> {
             return Err(self.cannot_resume(reason.to_owned()));
         }
         self.abandoned.push(std::mem::replace(&mut self.header.id, random_id()));
-        (self.written_files, self.resumed_files) = Default::default();
-        self.header.incomplete_keyspaces.clear();
+        (self.written_files, self.resumed_files, self.lost_copies) = Default::default();
+        self.header.raw = None;
         Ok(())
     }
 
-    async fn write(&self, is_new: bool, report: Report<'_>) -> Result<()> {
-        if is_new {
+    /// `survey` is replaced if the snapshot is.
+    async fn write(
+        &mut self,
+        lease: &Lease<'_>,
+        survey: &mut Survey<'a>,
+        mut is_resumed: bool,
+        report: Report<'_>,
+    ) -> Result<()> {
+        if !is_resumed {
             self.directory
                 .create(STARTED, envelope::of_manifest(&self.header).into())
                 .await?;
         }
         let (_, marker) = self.directory.read(STARTED).await?;
-        self.cluster.check_access(&self.options.to, &marker).await?;
-        let contents = Box::pin(exporter::export_all(self, !is_new, report)).await?;
-        Box::pin(self.commit(contents, report)).await
+        self.holding_gc(self.cluster.check_access(&self.options.to, &marker)).await?;
+        if self.reads_journal {
+            *survey = Box::pin(self.read_raw_keys(is_resumed, report)).await?;
+            (self.reads_journal, is_resumed) = (false, false);
+            self.gc_hold().set(self.held_ts(), GC_HOLD_TTL).await?;
+            lease.set_snapshot_ts(Ts(self.header.snapshot_ts));
+        }
+        self.release_journals().await;
+        let contents = self.holding_gc(exporter::export_all(self, is_resumed, report)).await?;
+        let incomplete = contents.restored_keyspaces.iter().chain(&self.header.incomplete_keyspaces);
+        self.header.incomplete_keyspaces = BTreeSet::from_iter(incomplete.copied()).into_iter().collect();
+        self.holding_gc(self.commit(contents, report)).await
     }
 
     /// Writes the manifest if the backup is whole.
     async fn commit(&self, contents: Contents, report: Report<'_>) -> Result<()> {
-        let Contents { mut pieces, sections } = contents;
+        let families = contents.families();
+        let Contents {
+            mut pieces, sections, ..
+        } = contents;
+        if self.header.raw.is_none() && families.iter().any(|family| *family != i32::from(Family::Txn)) {
+            self.warn("the raw keys are not from one snapshot, which requires `ferrite ctl upgrade finish`");
+        }
         let mut manifest = Manifest {
             sections,
             ..self.final_header().await?
@@ -342,9 +479,8 @@ impl<'a> Job<'a> {
             .base
             .as_ref()
             .is_none_or(|base| digests::complete(&mut pieces, digests::of(&base.manifest)));
-        let has_files = *self.written_files.lock() + *self.resumed_files.lock() > 0;
         // An increment without changes has no files either, but its snapshot has a digest.
-        if !self.options.allow_empty && !has_files && pieces.iter().all(|piece| piece.digest == 0) {
+        if !self.options.allow_empty && families.is_empty() && pieces.iter().all(|piece| piece.digest == 0) {
             return Err(Error::NoData(Coverage::of(self.cluster.api, &self.header.spans)));
         }
         if let Some(base) = self.base.as_ref().filter(|_| !matches_base) {
@@ -391,6 +527,9 @@ impl<'a> Job<'a> {
             }
         }
         let _left_behind = self.discard_unused(&manifest).await;
+        if raw::is_copied(&manifest) {
+            self.directory.discard(&raw::header_file(&manifest.id)).await;
+        }
         self.directory.discard(STARTED).await;
         Ok(())
     }
@@ -398,38 +537,40 @@ impl<'a> Job<'a> {
     /// Returns the header with the present keyspaces and grants. Call it after the last export.
     ///
     /// The stores destroy a removed keyspace without failing a read, but only after PD has recorded the removal. So the backup
-    /// has all keys of a keyspace that still exists now.
+    /// has all keys of a keyspace that still exists now, and any other that it should have is incomplete.
     async fn final_header(&self) -> Result<Manifest> {
-        let current = Tenants::read(self.cluster).await?;
-        let (record, only) = (current.into_record(&self.header.spans), span::keyspace_of(&self.header.spans));
+        let (header, current) = (&self.header, Tenants::read(self.cluster).await?);
+        let (record, only) = (current.into_record(&header.spans), span::keyspace_of(&header.spans));
+        let earlier = BTreeSet::from_iter(header.keyspaces.iter().filter(|own| is_removed(own)).map(|own| own.id));
+        let mut incomplete = BTreeSet::from_iter(header.incomplete_keyspaces.iter().copied());
         for keyspace in record.keyspaces.iter().filter(|keyspace| is_removed(keyspace)) {
-            let cannot_be_marked = self.options.format == Format::Tikv && !self.header.keyspaces.contains(keyspace);
-            if cannot_be_marked || (only == Some(keyspace.id) && !self.options.is_log_base) {
+            let existed = clock::of_seconds(keyspace.created_at).0 <= header.snapshot_time_ms && !earlier.contains(&keyspace.id);
+            if (existed && self.options.format == Format::Tikv) || (only == Some(keyspace.id) && !self.options.is_log_base) {
                 return Err(tenants::removed(keyspace));
+            }
+            if existed {
+                let name = &keyspace.name;
+                self.warn(format!(
+                    "keyspace `{name}` was removed during the backup, which therefore lacks it"
+                ));
+                incomplete.insert(keyspace.id);
             }
         }
         Ok(Manifest {
             keyspaces: record.keyspaces,
             policy: record.policy,
-            ..self.header.clone()
+            incomplete_keyspaces: incomplete.into_iter().collect(),
+            ..header.clone()
         })
     }
 
-    fn removal_warnings(&self, summary: &Summary) -> Vec<String> {
-        let kept = BTreeSet::from_iter(summary.keyspaces.iter().chain(&summary.incomplete_keyspaces));
-        let existed = self.header.keyspaces.iter().filter(|keyspace| !is_removed(keyspace));
-        let lost = existed.filter(|keyspace| self.options.format == Format::Ferrite && !kept.contains(&keyspace.name));
-        lost.map(|keyspace| {
-            format!(
-                "keyspace `{}` was removed during the backup, which therefore lacks it",
-                keyspace.name
-            )
-        })
-        .collect()
+    fn warn(&self, text: impl Into<String>) {
+        self.warnings.lock().push(text.into());
     }
 
     /// Deletes this backup's files, unless another run has finished it or owns the location.
     async fn abandon(&self) {
+        self.release_journals().await;
         if let Ok((started, _)) = self.directory.read_message::<Manifest>(STARTED).await
             && started.id == self.header.id
             && let Ok(listing) = self.directory.list().await
@@ -506,6 +647,17 @@ async fn check_base(base: &Backup, linked: Directory) -> Result<()> {
 async fn is_of_copy(cluster: &Cluster, backup: &Manifest) -> Result<bool> {
     let lineage = marks::lineage(cluster).await?;
     Ok(mark_of(backup).is_some_and(|mark| lineage.lacks(mark)))
+}
+
+/// Makes the backup start over, as a read does that a store has rejected because of a break.
+fn lost_snapshot(reason: &str) -> Error {
+    Error::Unfinished(ErrorCode::BrokenHistory.attach(reason))
+}
+
+fn too_many_snapshots(reason: &str) -> Error {
+    Error::Unfinished(format!(
+        "the backup has lost {SNAPSHOTS_MAX} snapshots in a row ({reason}); repeat the command when that has stopped"
+    ))
 }
 
 fn is_finished(files: &BTreeMap<String, u64>) -> bool {

@@ -31,9 +31,9 @@ use proto::etcdserverpb::request_op::Request as Op;
 use proto::etcdserverpb::{
     Compare, DeleteRangeRequest, LeaseGrantRequest, LeaseKeepAliveRequest, LeaseRevokeRequest, PutRequest, RequestOp, TxnRequest,
 };
-use proto::ferrite_backup::{Job, Span};
+use proto::ferrite_backup::{Job, RunningBackup, Span};
 use proto::jobs::{
-    BACKUP, CONTINUOUS_BACKUP, FOLLOWERS, Jobs, MIGRATE, PROMOTE, RUNNING, STANDBY, SUCCEEDED, SWITCHOVER, UNFINISHED,
+    BACKUP, CONTINUOUS_BACKUP, FOLLOWERS, Jobs, MIGRATE, PROMOTE, RESTORE, RUNNING, STANDBY, SUCCEEDED, SWITCHOVER, UNFINISHED,
 };
 use proto::mvccpb::KeyValue;
 use tokio::sync::Semaphore;
@@ -527,16 +527,30 @@ fn is_outdated(job: &Job, revision: i64, records: &[KeyValue]) -> bool {
     changes_data(job) && records.iter().any(|pair| pair.mod_revision > revision && is_evidence(pair))
 }
 
+/// Returns true if `job` must not start while `other` runs.
 fn conflict(job: &Job, other: &Job) -> bool {
     let are_compatible = match [job.kind.as_str(), other.kind.as_str()] {
         [CONTINUOUS_BACKUP, CONTINUOUS_BACKUP] => return job.id != other.id && is_same_log(job, other),
         // It records what any other job does.
         [CONTINUOUS_BACKUP, _] | [_, CONTINUOUS_BACKUP] => true,
+        [RESTORE, BACKUP] => allowed_restores(other).allows_partial_restores && !covers(job, other),
+        [BACKUP, RESTORE] => allowed_restores(job).isolates_keyspaces && span::keyspace_of(&other.spans).is_some(),
         // A backup only reads, and these jobs write like any client, which a backup tolerates.
         [BACKUP, kind] | [kind, BACKUP] => [BACKUP, MIGRATE, STANDBY, PROMOTE].contains(&kind),
         _ => false,
     };
     job.id != other.id && !are_compatible && span::overlap(&job.spans, &other.spans)
+}
+
+fn allowed_restores(backup: &Job) -> RunningBackup {
+    RunningBackup::decode(backup.checkpoint.clone()).unwrap_or_default()
+}
+
+/// Returns true if a restore replaces all of a backup's keys, in the families that they share.
+fn covers(restore: &Job, backup: &Job) -> bool {
+    let is_restored = |own: &&Span| restore.spans.iter().any(|span| span.family == own.family);
+    let mut shared = backup.spans.iter().filter(is_restored);
+    shared.all(|own| span::is_within(own, &restore.spans))
 }
 
 /// Returns true if two continuous backups write to one place, or to one log under two names.
@@ -616,5 +630,36 @@ mod tests {
         let conflicts = others.map(|(id, place)| conflict(&follower("a", 1), &follower(id, place)));
         assert_eq!(conflicts, [false, false, true, true, true]);
         assert!(!conflict(&follower("", 1), &follower("", 2)));
+    }
+
+    #[test]
+    fn a_backup_holds_up_only_a_restore_of_all_its_keys() {
+        let job = |kind: &str, spans: &[Span], (allows_partial_restores, isolates_keyspaces)| {
+            let allowed = RunningBackup {
+                allows_partial_restores,
+                isolates_keyspaces,
+            };
+            Job {
+                id: random_id(),
+                kind: kind.to_owned(),
+                spans: spans.to_vec(),
+                checkpoint: allowed.encode_to_vec().into(),
+                ..Job::default()
+            }
+        };
+        let (all, tenant) = ([Span::default()], span::of_keyspace(7));
+        // Whether a restore of the tenant must wait, whether the backup must wait for that, and whether a whole restore must.
+        for (backup, expected) in [
+            (job(BACKUP, &all, (true, true)), [false, false, true]),
+            (job(BACKUP, &all, (true, false)), [false, true, true]),
+            (job(BACKUP, &tenant, (true, false)), [true; 3]),
+            (job(BACKUP, &all, (false, false)), [true; 3]),
+        ] {
+            let [one, whole] = [&tenant[..], &all].map(|spans| job(RESTORE, spans, (false, false)));
+            assert_eq!(
+                [conflict(&one, &backup), conflict(&backup, &one), conflict(&whole, &backup)],
+                expected
+            );
+        }
     }
 }

@@ -1,4 +1,6 @@
-//! PD's part of a backup: keyspaces, placement rules and settings, and the TSO.
+//! PD's part of a backup: keyspaces, placement rules and settings, the clients' [`etcd`] keys, and the TSO.
+
+pub mod etcd;
 
 use backup::stored::is_removed;
 use backup::{Error, Result, policy, span};

@@ -2,7 +2,8 @@
 //!
 //! 1. **Plan** (`plan`) checks the stores, the disk space, the keyspaces, the placement rules and the fences. It reads every
 //!    file, and counts the pairs that the restore will leave. It changes nothing, and gives all warnings.
-//! 2. **Act** installs the keyspaces and their grants (`access`), clears the target range, and ingests the files (`ingest`).
+//! 2. **Act** installs the keyspaces and their grants (`access`) and the `etcd` keys, clears the target range, and ingests the
+//!    files (`ingest`).
 //! 3. **Verify** (`verify`) compares the range with the backup, by checksums that the stores compute.
 //!
 //! A [break in history](super::breaks) is open from before the second step until the third has succeeded. The job is recorded as
@@ -13,6 +14,7 @@
 
 mod access;
 mod batches;
+mod etcd;
 mod ingest;
 mod placement;
 mod plan;
@@ -174,6 +176,13 @@ impl Run<'_> {
         if plan.regions_with_data > 0 && !self.options.replace {
             return Err(Error::NotEmpty(plan.target));
         }
+        if let count @ 1.. = plan.replaced_etcd_keys
+            && !self.options.replace
+        {
+            return Err(Error::Infeasible(format!(
+                "the cluster has {count} etcd keys that differ from the backup's; pass --yes to replace or delete them"
+            )));
+        }
         Ok((plan, metadata, access))
     }
 
@@ -208,6 +217,7 @@ impl Run<'_> {
         self.lease.check().await?;
         breaks::open(cluster, &work.spans, owner).await?;
         if resumed_files.is_none() {
+            etcd::Changes::plan(cluster, work.etcd.as_ref()).await?.apply(cluster).await?;
             self.prepare().await?;
         }
         self.ingest_all(resumed_files.unwrap_or(0)).await?;

@@ -8,17 +8,19 @@ use base::expiry::Expiry;
 use base::{MonoTime, Ts, runtime};
 use bytes::Bytes;
 use engine::Cf;
-use engine::kv::{RegionSnapshot, SnapshotRef};
+use engine::kv::{Range, RegionSnapshot, SnapshotRef};
 use prometheus::IntCounter;
 use proto::ferrite_backup::{DataFile, ExportRequest, Family, Format, Piece, Span};
 use proto::kvrpcpb::{KeyRange, LockInfo};
-use storage::call::{self, Call};
+use storage::call::Call;
 use storage::error::WireError;
 use storage::txn::wire::lock_info;
 use txn::mvcc::{self, ChangeSink, Locks, ReadOptions, Version};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::pace::Pacer;
+use super::replay::{Changes, Replayed};
+use super::source::Source;
 use super::{BackupService, Served, Slot, check_within, raw_cf, read_error, region_error};
 use crate::Error;
 use crate::data_file::{self, stored_files};
@@ -73,10 +75,18 @@ impl BackupService {
                 "invalid backup timestamp {ts}: expected one from PD, after {base_ts}"
             )));
         }
-        let (call, span) = self.begin(request.source.unwrap_or_default())?;
+        let (call, span) = self.begin(request.source.clone().unwrap_or_default())?;
         let mut options = ReadOptions::snapshot(ts);
-        options.bypass_locks.extend(request.bypass_locks.into_iter().map(Ts));
+        options.bypass_locks.extend(request.bypass_locks.iter().copied().map(Ts));
+        let copied_after = self.maybe_start_journal(&call, &span, &request).await?;
         let snapshot = self.view(&call, &span, &mut options, base_ts).await?;
+        let replayed = match request.copy {
+            Some(_) => match self.replay(slot, &call, &span, &request).await? {
+                Replayed::Unchanged(piece) => return Ok(Exported::Piece(piece)),
+                Replayed::Changed(copy, changes) => Some((copy, changes)),
+            },
+            None => None,
+        };
         let sink = FileSink {
             encoder: match format {
                 Format::Ferrite => Encoder::Ferrite(data_file::Encoder::new(span.family())),
@@ -85,6 +95,7 @@ impl BackupService {
             piece: Piece {
                 starts_region: span.start == snapshot.region().start_key,
                 skips_unchanged: request.skips_unchanged && base_ts.is_some() && span.family() == Family::Txn,
+                copied_after_ts: copied_after.0,
                 ..Piece::default()
             },
             pacer: self.pacer.clone(),
@@ -96,7 +107,10 @@ impl BackupService {
         };
         let scan = slot.run(move || {
             platform::process::lower_thread_priority(NICENESS);
-            sink.fill(&*snapshot, span, &options, base_ts, &stem)
+            match replayed {
+                Some((copy, changes)) => sink.fill_from_copy(copy.as_ref(), changes, span, &stem),
+                None => sink.fill(&*snapshot, span, &options, base_ts, &stem),
+            }
         });
         let (exported, contents) = scan.await?;
         if let Exported::Piece(Piece { file: Some(file), .. }) = &exported {
@@ -109,15 +123,27 @@ impl BackupService {
         Ok(exported)
     }
 
+    /// Returns the timestamp after which a request for a copy reads, or zero for any other request.
+    async fn maybe_start_journal(&self, call: &Call, span: &Span, request: &ExportRequest) -> Served<Ts> {
+        if !request.starts_journal || span.family() != Family::RawDefault {
+            return Ok(Ts(0));
+        }
+        self.raw_view(call, span).await?;
+        self.extend_hold(&request.backup_id, span)?;
+        let range = Range::new(&span.start, &span.end);
+        let started = self.parts.feeds.start_temporary_journal(call, &range).await;
+        started.map_err(region_error)
+    }
+
     pub(super) async fn view(&self, call: &Call, span: &Span, options: &mut ReadOptions, base_ts: Ts) -> Served<SnapshotRef> {
         let range = KeyRange {
             start_key: span.start.clone(),
             end_key: span.end.clone(),
         };
-        let snapshot = match span.family() {
-            Family::Txn => self.parts.txn.view_for_backup(call, range, options, base_ts).await?,
-            _ => call::snapshot(&*self.parts.kv, call, call.now).await.map_err(region_error)?,
-        };
+        if span.family() != Family::Txn {
+            return self.raw_view(call, span).await;
+        }
+        let snapshot = self.parts.txn.view_for_backup(call, range, options, base_ts).await?;
         check_within(&*snapshot, span)?;
         Ok(snapshot)
     }
@@ -174,6 +200,22 @@ impl FileSink {
             };
             scan(snapshot, (&span.start, &span.end), (base_ts, options.ts), &mut self).map_err(read_error)?
         };
+        self.finish(span, stopped_at, stem)
+    }
+
+    fn fill_from_copy(
+        mut self,
+        copy: Option<&Source>,
+        changes: Changes,
+        span: Span,
+        stem: &str,
+    ) -> Served<(Exported, Vec<Bytes>)> {
+        let mut stopped_at = None;
+        changes.apply(copy, &span, |key, value| self.push_raw(key, value, &mut stopped_at))?;
+        self.finish(span, stopped_at, stem)
+    }
+
+    fn finish(mut self, span: Span, stopped_at: Option<Bytes>, stem: &str) -> Served<(Exported, Vec<Bytes>)> {
         if self.has_expiries && matches!(self.encoder, Encoder::Tikv(_)) {
             return Err(Error::TtlInTikvFormat.into());
         }
@@ -191,26 +233,29 @@ impl FileSink {
         Ok((Exported::Piece(piece), contents.unwrap_or_default()))
     }
 
-    /// Values are copied in their stored form, which includes the expiry.
     fn scan_raw(&mut self, snapshot: &dyn RegionSnapshot, cf: Cf, span: &Span) -> engine::Result<Option<Bytes>> {
         let mut stopped_at = None;
         let mut cursor = snapshot.cursor(cf, &span.start, &span.end)?;
         cursor.bypass_cache();
-        cursor.walk(true, &mut |key, value| {
-            if !self.proceed(0) {
-                stopped_at = Some(Bytes::copy_from_slice(key));
-                return false;
-            }
-            self.on_change(Version {
-                key,
-                value: Some(value),
-                start_ts: Ts(0),
-                commit_ts: Ts(0),
-                expires_at: Expiry::NEVER,
-            });
-            true
-        })?;
+        cursor.walk(true, &mut |key, value| self.push_raw(key, value, &mut stopped_at))?;
         Ok(stopped_at)
+    }
+
+    /// Values are copied in their stored form, which includes the expiry. Returns false if the file ends before the pair.
+    #[inline]
+    fn push_raw(&mut self, key: &[u8], value: &[u8], stopped_at: &mut Option<Bytes>) -> bool {
+        if !self.proceed(0) {
+            *stopped_at = Some(Bytes::copy_from_slice(key));
+            return false;
+        }
+        self.on_change(Version {
+            key,
+            value: Some(value),
+            start_ts: Ts(0),
+            commit_ts: Ts(0),
+            expires_at: Expiry::NEVER,
+        });
+        true
     }
 
     /// An incremental backup scans more than it writes, and long values are written without being in a commit record.

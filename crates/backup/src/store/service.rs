@@ -2,9 +2,9 @@
 
 use proto::ferrite_backup::backup_store_server::{BackupStore, BackupStoreServer};
 use proto::ferrite_backup::{
-    CheckFileRequest, Checksum, ChecksumFilesRequest, ChecksumRegionRequest, Done, ExportRequest, ExportResponse, Limits,
-    LimitsRequest, ProbeResponse, RegionSpan, RunIds, RunPage, RunSlice, SortRequest, SortResponse, StageRequest, StageResponse,
-    StoredFile,
+    CheckFileRequest, Checksum, ChecksumFilesRequest, ChecksumRegionRequest, Done, ExportRequest, ExportResponse,
+    HoldJournalRequest, Limits, LimitsRequest, ProbeResponse, RawDeletions, RawDeletionsRequest, RegionSpan, RunIds, RunPage,
+    RunSlice, SortRequest, SortResponse, StageRequest, StageResponse, StoredFile,
 };
 use storage::error::WireError;
 use tonic::{Request, Response, Status};
@@ -114,6 +114,17 @@ impl BackupStore for BackupService {
 
     async fn keep_runs(&self, request: Request<RunIds>) -> Reply<RunIds> {
         Ok(Response::new(self.runs.keep(request.into_inner())))
+    }
+
+    async fn hold_journal(&self, request: Request<HoldJournalRequest>) -> Reply<Done> {
+        reply(self.change_hold(request.into_inner()).await.map(|()| Done {}))
+    }
+
+    async fn get_raw_deletions(&self, _: Request<RawDeletionsRequest>) -> Reply<RawDeletions> {
+        // The count begins again after a restart.
+        let count = self.parts.importer.raw().deletion_count();
+        let version = count.map(|count| self.started.0.rotate_left(32).wrapping_add(count));
+        Ok(Response::new(RawDeletions { version }))
     }
 
     async fn get_limits(&self, _: Request<LimitsRequest>) -> Reply<Limits> {

@@ -14,7 +14,7 @@ use super::{
     SubscriptionId, Target,
 };
 use crate::locks::Locks;
-use crate::{Chunk, Dialect, Error, Outbox, Registration, Scan, breaks, metrics, rows};
+use crate::{Chunk, Dialect, Error, Outbox, Registration, Scan, TEMPORARY_JOURNAL, breaks, metrics, rows};
 
 pub(super) const SUBSCRIPTIONS_MAX: usize = 200_000;
 
@@ -207,7 +207,8 @@ impl Hub {
         // A store raises its safe point before it removes anything, so this covers what the snapshot lacks.
         let safe_points = self.parts.safe_point.all();
         let oldest = if subscribed.is_raw {
-            let enabled = state.journaled_since(range).ok_or(Error::RawFeedDisabled)?;
+            let enabled = state.journaled_since(range).filter(|ts| ts.0 & TEMPORARY_JOURNAL == 0);
+            let enabled = enabled.ok_or(Error::RawFeedDisabled)?;
             safe_points.of_journal_range(&range.start, &range.end).max(enabled)
         } else {
             safe_points.of_range(&range.start, &range.end)

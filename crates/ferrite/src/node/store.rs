@@ -136,7 +136,7 @@ impl StoreNode {
         let running = base.pd.attach(&replication.raft, &requests.txn);
         let feeds = feeds::new(&base, &replication, &requests);
         base.clock.attach(&feeds);
-        let backups = Backups::new(&base, &replication, &requests, prepared.port.local_addr()?);
+        let backups = Backups::new(&base, &replication, &requests, &feeds, prepared.port.local_addr()?);
         let (listener, local) = services::serve(&base, &replication, &requests, &enforcer, &feeds, &backups, prepared.port)?;
         let tasks = Tasks::spawn(&base, &replication, &requests, enforcer, &feeds, backups);
         base.report_started(&replication, &requests, &feeds);

@@ -99,6 +99,8 @@ pub(super) const SERVICES: &[Service] = &[
         rpc("SortChanges",    Admin,  Denied,   Unlogged),
         rpc("ReadRun",        Admin,  Denied,   Unlogged),
         rpc("KeepRuns",       Admin,  Denied,   Unlogged),
+        rpc("HoldJournal",    Admin,  Denied,   Unlogged),
+        rpc("GetRawDeletions", Admin,  Denied,   Unlogged),
         rpc("GetLimits",      Client, Allowed,  Unlogged),
     ]),
     ("debugpb.Debug", &[

@@ -30,7 +30,7 @@ const BREAK_DURATION_MS: u64 = 600_000;
 pub struct Survey<'a> {
     cluster: &'a Cluster,
     /// Precedes the lists, so that a job which they lack has written nothing before it. No standby's point is later.
-    now: Ts,
+    pub now: Ts,
     history: History,
     /// Of the unfinished and succeeded ones, only those on some of the keys.
     jobs: Jobs,
@@ -39,9 +39,9 @@ pub struct Survey<'a> {
 }
 
 impl<'a> Survey<'a> {
-    pub async fn take(cluster: &'a Cluster, spans: &[Span]) -> Result<Survey<'a>> {
+    /// `now` is a new timestamp.
+    pub async fn take(cluster: &'a Cluster, spans: &[Span], mut now: Ts) -> Result<Survey<'a>> {
         let list = async || Ok::<_, Error>((breaks::list(cluster, spans).await?, lease::list(cluster).await?));
-        let mut now = cluster.timestamp().await?;
         let (mut history, mut jobs) = list().await?;
         let mut standbys = lease::recorded(cluster).await?.unfinished;
         standbys.retain(|job| Role::of(job) != Role::Primary);

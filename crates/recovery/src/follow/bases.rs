@@ -1,11 +1,14 @@
-//! Makes sure that a base leads to the end of the log, and takes a full backup if none does.
+//! Makes sure that a base leads to the end of the log, and takes a full backup if none does. The [`etcd`] keys of a base
+//! have no feed, so their changes are recorded here too.
+
+mod etcd;
 
 use std::time::Duration;
 
 use backup::catalog::Reach;
 use backup::log::{self, Log};
 use backup::stored::Entry;
-use backup::{Error, Location, Result};
+use backup::{Error, Location, Result, span};
 use base::{Ts, runtime};
 use proto::ferrite_backup::Format;
 
@@ -26,6 +29,15 @@ const PREFIX: &str = "full-";
 impl Session<'_> {
     /// Returns only if credentials have expired or files were lost. Other failures do not stop the log.
     pub async fn keep_base(&self) -> Error {
+        let is_whole_cluster = self.destination.header.spans.iter().all(span::is_unbounded);
+        tokio::select! {
+            biased;
+            error = Box::pin(self.keep_checking_base()) => error,
+            never = Box::pin(self.record_etcd_keys()), if is_whole_cluster => match never {},
+        }
+    }
+
+    async fn keep_checking_base(&self) -> Error {
         loop {
             let pause = match self.ensure_base().await {
                 Ok(check_time) => (check_time * CHECK_PAUSE_FACTOR).clamp(CHECK_PAUSE_MIN, CHECK_PAUSE_MAX),

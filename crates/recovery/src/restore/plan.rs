@@ -15,11 +15,11 @@ use proto::ferrite_tenant::Enforcement;
 use proto::metapb::{PeerRole, Store, StoreState};
 use proto::pdpb;
 
-use super::RestoreOptions;
 use super::access::Access;
 use super::placement::PlacementChanges;
 use super::verify::Expected;
 use super::work::Work;
+use super::{RestoreOptions, etcd};
 use crate::metadata::Metadata;
 use crate::rules::RuleChanges;
 use crate::tenants::Tenants;
@@ -59,6 +59,9 @@ pub struct Plan {
     pub starts_enforcing_grants: bool,
     pub new_grants: usize,
     pub new_quotas: usize,
+    /// The etcd keys that will be added, and those that will be overwritten or deleted.
+    pub new_etcd_keys: u64,
+    pub replaced_etcd_keys: u64,
     pub warnings: Vec<String>,
 }
 
@@ -115,6 +118,8 @@ pub async fn make(
             "enforcement starts only while all stores are up, and store {store} is down"
         )));
     }
+    // An interrupted run has restored them before its first checkpoint.
+    let etcd = etcd::Changes::plan(cluster, work.etcd.as_ref().filter(|_| resumed_files.is_none())).await?;
     let is_enforced = Tenants::read(cluster).await?.policy.enforcement() == Enforcement::On;
     let (id, mut known) = (
         work.coverage().keyspace_id,
@@ -128,6 +133,8 @@ pub async fn make(
         starts_enforcing_grants: access.enforces(),
         new_grants: access.policy.grants.len(),
         new_quotas: access.policy.keyspaces.len(),
+        new_etcd_keys: etcd.added,
+        replaced_etcd_keys: etcd.replaced,
         warnings: [&work.warnings[..], &access.warnings, &placement.warnings].concat(),
         summary: work.summary.clone(),
         target: work.coverage(),

@@ -7,10 +7,12 @@ use backup::stored::Backup;
 use backup::summary::Summary;
 use backup::tikv::TikvBackup;
 use backup::{Error, Location, ReadOptions, Result, Selection, catalog, span};
-use proto::ferrite_backup::{DataFile, Family, Manifest, Mark, Rewrite, Span, StoredFile};
+use base::Ts;
+use proto::ferrite_backup::{DataFile, EtcdKeys, Family, Manifest, Mark, Rewrite, Span, StoredFile};
 use proto::ferrite_tenant::Policy;
 
 use super::batches::Files;
+use super::etcd;
 use super::replay::{self, Replay};
 use super::sort::Chunk;
 use crate::Cluster;
@@ -25,6 +27,8 @@ pub struct Source {
     pub metadata: Metadata,
     /// `None` if the backup does not record grants.
     pub policy: Option<Policy>,
+    /// `None` if the backup does not record them.
+    pub etcd: Option<EtcdKeys>,
     /// The directories whose backups and logs may have newer grants.
     pub neighbors: Vec<Location>,
     /// The keyspaces that another job had written only in part.
@@ -107,6 +111,10 @@ impl Source {
             ..Source::of_chain(chain)
         };
         if let Some(continuation) = point.replay {
+            if selection.is_everything() {
+                let logged = etcd::of_log(&point.directory, &continuation.log, Ts(header.snapshot_ts), point.ts).await?;
+                source.etcd = logged.or(source.etcd);
+            }
             replay::extend(&mut source, &header, continuation, &point.directory, point.ts).await?;
         }
         if !families
@@ -139,6 +147,7 @@ impl Source {
             spans: backup.spans.clone(),
             metadata: Metadata::default(),
             policy: None,
+            etcd: None,
             neighbors: Vec::new(),
             incomplete: Vec::new(),
             outdated: None,
@@ -164,6 +173,7 @@ impl Source {
             spans: manifest.spans.clone(),
             metadata: Metadata::of_backup(manifest),
             policy: manifest.policy.clone(),
+            etcd: manifest.etcd.clone(),
             neighbors: vec![chain[0].directory.location.join("..")],
             incomplete: manifest.incomplete_keyspaces.clone(),
             outdated: None,

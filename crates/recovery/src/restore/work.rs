@@ -9,7 +9,7 @@ use backup::{Coverage, Error, Location, Report, Result, policy, span};
 use base::expiry::ExpiryClock;
 use client::Keyspace;
 use prost::Message;
-use proto::ferrite_backup::{DataFile, Job, RestoreCheckpoint, Revival, Rewrite, Span};
+use proto::ferrite_backup::{DataFile, EtcdKeys, Job, RestoreCheckpoint, Revival, Rewrite, Span};
 use proto::keyspacepb::{KeyspaceMeta, KeyspaceState};
 use storage::ApiVersion;
 
@@ -39,6 +39,8 @@ pub struct Work {
     pub revival: Option<Revival>,
     /// The grants and quotas of the selected keys. `None` if they are unknown.
     pub policy: Option<SavedPolicy>,
+    /// Only a restore of the whole cluster has them.
+    pub etcd: Option<EtcdKeys>,
     /// See [`Source::outdated`].
     pub outdated: Option<String>,
     /// The keyspaces and rules that belong to the target range.
@@ -103,6 +105,9 @@ impl Work {
             source.files.log = Some(layers);
         }
         let batches = Batches::new(source.files, mapping, report).await?;
+        let etcd = source
+            .etcd
+            .filter(|_| rewrite.is_none() && spans.iter().all(span::is_unbounded));
         if batches.part_count() == 0 && !options.allow_empty {
             return Err(Error::NoData(coverage));
         }
@@ -130,6 +135,7 @@ impl Work {
             },
             revival: None,
             policy,
+            etcd,
             outdated: source.outdated,
             hold: Hold::new(
                 source.prunable,
@@ -223,7 +229,12 @@ fn select_keyspaces(source: &mut Source, selected: &[Span], options: &RestoreOpt
     source.summary.incomplete_keyspaces = incomplete.map(|id| keyspace_name(all, *id)).collect();
     source.summary.keyspaces = live.iter().map(|keyspace| keyspace.name.clone()).collect();
     for name in &source.summary.incomplete_keyspaces {
-        let reason = format!("keyspace `{name}` is incomplete in the backup, because a restore or a standby was writing it");
+        let cause = if removed.iter().any(|keyspace| keyspace.name == *name) {
+            "it was removed meanwhile"
+        } else {
+            "a restore or a standby was writing it"
+        };
+        let reason = format!("keyspace `{name}` is incomplete in the backup, because {cause}");
         if !options.allow_gaps {
             return Err(Error::Unfinished(format!(
                 "{reason}; select another keyspace or backup, or pass --allow-gaps"

@@ -1,8 +1,11 @@
 //! Opts raw ranges in to the [journal](engine::kv::journal) and out of it, and trims it at the GC safe point.
 
+mod temporary;
+
+use std::sync::Arc;
 use std::time::Duration;
 
-use base::{Ts, codec, runtime};
+use base::{RegionId, Ts, codec, runtime};
 use bytes::Bytes;
 use engine::kv::feed_state::Change;
 use engine::kv::{self, FeedState, Range, journal, region_range};
@@ -12,6 +15,7 @@ use tokio::sync::oneshot;
 use tracing::warn;
 use txn::gc::SafePoints;
 
+use self::temporary::is_temporary;
 use super::Feeds;
 use crate::call::{self, Call};
 use crate::stamps::NO_TIMESTAMP;
@@ -30,55 +34,74 @@ impl Feeds {
         let _latch = self.parts.raw.latch_region(call).await.ok_or(kv::Error::StaleCommand)?;
         let snapshot = call::snapshot(&*self.parts.kv, call, runtime::now()).await?;
         if let Some(range) = range.intersection(&region_range(snapshot.region())) {
-            let state = self.parts.tap.journal_of(call.ctx.region).unwrap_or_default();
+            let (state, term) = (self.journal_state(call.ctx.region), snapshot.term());
+            let parts = state.clipped(&range);
+            let (temporary, lasting): (Vec<_>, Vec<_>) = parts.journaled().iter().partition(|part| is_temporary(part));
             let is_done = if enable {
-                state.journaled_since(&range).is_some()
+                temporary.is_empty() && state.journaled_since(&range).is_some()
             } else {
-                !state.journals_part_of(&range)
+                lasting.is_empty()
             };
             if !is_done && state.journaled().len() >= RANGES_MAX && range != region_range(snapshot.region()) {
                 let reason = "the region has too many raw feed ranges; split it, or change it as a whole";
                 return Err(kv::Error::Busy { reason });
             }
-            if !is_done {
-                self.change_journal(call, snapshot.term(), range, enable).await?;
+            if !is_done && enable {
+                // A range keeps its timestamp for as long as it is journaled. Its backup copies these keys again.
+                for part in temporary {
+                    self.disable_journal(call, term, &Range::new(&part.start, &part.end)).await?;
+                }
+                self.enable_journal(call, term, &range, 0).await?;
+            } else if !is_done {
+                self.disable_journal(call, term, &range).await?;
             }
         }
         self.raw_feed_ranges(call).await
     }
 
-    /// Returns the journaled ranges of the call's region.
+    /// Returns the ranges of the call's region that have opted in.
     pub async fn raw_feed_ranges(&self, call: &Call) -> Result<Vec<JournaledRange>, kv::Error> {
         call::snapshot(&*self.parts.kv, call, runtime::now()).await?;
-        let state: std::sync::Arc<FeedState> = self.parts.tap.journal_of(call.ctx.region).unwrap_or_default();
-        let ranges = state.journaled().iter().filter(|range| range.since_ts != u64::MAX);
-        Ok(ranges.cloned().collect())
+        let state = self.journal_state(call.ctx.region);
+        Ok(state
+            .journaled()
+            .iter()
+            .filter(|range| !is_temporary(range))
+            .cloned()
+            .collect())
     }
 
-    /// Opting in takes two entries. Plain writes pass the latch, so only a timestamp from after the first entry is one above which
-    /// the journal is complete.
-    async fn change_journal(&self, call: &Call, term: u64, range: Range, enable: bool) -> Result<(), kv::Error> {
+    fn journal_state(&self, region: RegionId) -> Arc<FeedState> {
+        self.parts.tap.journal_of(region).unwrap_or_default()
+    }
+
+    /// This takes two entries. Plain writes pass the latch, so only a timestamp from after the first entry is one above which the
+    /// journal is complete. That timestamp gets the bits of `mark`.
+    async fn enable_journal(&self, call: &Call, term: u64, range: &Range, mark: u64) -> Result<(), kv::Error> {
+        self.propose_journal(call, term, range, true, Ts::MAX).await?;
+        let ts = self.stamper.timestamp(call.deadline).await.ok_or(NO_TIMESTAMP)?;
+        self.propose_journal(call, term, range, true, Ts(ts.0 | mark)).await
+    }
+
+    async fn disable_journal(&self, call: &Call, term: u64, range: &Range) -> Result<(), kv::Error> {
+        self.propose_journal(call, term, range, false, Ts::MAX).await
+    }
+
+    async fn propose_journal(&self, call: &Call, term: u64, range: &Range, enable: bool, ts: Ts) -> Result<(), kv::Error> {
         let ctx = kv::Context {
             term,
             ..call.ctx.clone()
         };
-        let propose = async |ts: Ts| {
-            let (Range { start, end }, (sender, receiver)) = (range.clone(), oneshot::channel());
-            let change = SetJournal {
-                start,
-                end,
-                enable,
-                ts: ts.0,
-            };
-            let reply = Box::new(move |result| drop(sender.send(result)));
-            self.parts.replicas.change_feed_state(&ctx, Change::Journal(change), reply);
-            call::await_reply(call, receiver).await.flatten()
+        let (Range { start, end }, (sender, receiver)) = (range.clone(), oneshot::channel());
+        let change = SetJournal {
+            start,
+            end,
+            enable,
+            ts: ts.0,
         };
-        propose(Ts::MAX).await?;
-        if enable {
-            propose(self.stamper.timestamp(call.deadline).await.ok_or(NO_TIMESTAMP)?).await?;
-        }
-        Ok(())
+        let reply = Box::new(move |result| drop(sender.send(result)));
+        self.parts.replicas.change_feed_state(&ctx, Change::Journal(change), reply);
+        call::await_reply(call, receiver).await.flatten()
     }
 
     /// Deletes the entries and the breaks at or below the safe point until aborted. Each store does so by itself.

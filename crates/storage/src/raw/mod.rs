@@ -7,6 +7,7 @@
 //! The service builds the protobuf responses and wire errors, and reads both clocks once per request.
 
 pub mod api;
+mod deletions;
 pub mod expiry;
 mod forecast;
 mod latch;
@@ -25,6 +26,7 @@ use crate::call::{self, Call, OpKind};
 use crate::offload::Scans;
 use crate::stamps::Stamper;
 use crate::throttle::Throttle;
+use deletions::Deletions;
 use latch::Latches;
 
 pub use read::{Checksum, Scan, SharedGets};
@@ -75,6 +77,7 @@ pub struct Raw {
     kv: Arc<dyn Kv>,
     api: ApiVersion,
     latches: Latches,
+    deletions: Arc<Deletions>,
     /// Set if the store serves change feeds.
     stamper: OnceLock<Arc<Stamper>>,
     sweeps: expiry::Schedule,
@@ -94,11 +97,17 @@ impl Raw {
             kv,
             api,
             latches: Latches::default(),
+            deletions: Arc::default(),
             stamper: OnceLock::new(),
             sweeps: expiry::Schedule::default(),
             scans,
             throttle,
         }
+    }
+
+    /// Returns the number of writes with a deletion that this store has served since its start, or `None` while one is in flight.
+    pub fn deletion_count(&self) -> Option<u64> {
+        self.deletions.count()
     }
 
     pub(crate) fn set_stamper(&self, stamper: Arc<Stamper>) {

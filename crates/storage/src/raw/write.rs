@@ -16,7 +16,7 @@ use super::latch::Held;
 use super::{Error, Raw, Result};
 use crate::call::{Backoff, Call, OpKind, await_reply, with_deadline};
 use crate::injected_bugs::{self, Bug};
-use crate::stamps::Stamper;
+use crate::stamps::{Stamp, Stamper};
 use crate::throttle;
 use crate::trace::{self, Stage};
 
@@ -147,17 +147,14 @@ impl Raw {
             return Ok(());
         }
         self.wait_for_throttle(call, &changes).await?;
-        let keys = changes.iter().map(|change| match change {
-            Modify::Put { key, .. } | Modify::Delete { key, .. } => &key[..],
-            Modify::DeleteRange { .. } => unreachable!("a range delete is not a point write"),
-        });
+        let keys = || keys_of(&changes);
         // Boxed, so that the rare paths do not enlarge every write.
         let held = if self.stamper_for(call, &changes).is_some() {
-            Box::pin(self.latched(call, OpKind::Write, self.latches.swap(call.ctx.region, keys))).await?
-        } else if let Some(held) = self.latches.try_share(keys.clone()) {
+            Box::pin(self.latched(call, OpKind::Write, self.latches.swap(call.ctx.region, keys()))).await?
+        } else if let Some(held) = self.latches.try_share(keys()) {
             held
         } else {
-            Box::pin(self.latched(call, OpKind::Write, self.latches.share(keys))).await?
+            Box::pin(self.latched(call, OpKind::Write, self.latches.share(keys()))).await?
         };
         self.write(call, OpKind::Write, changes, held).await
     }
@@ -209,15 +206,15 @@ impl Raw {
     /// has gone. It returns them only after a busy error, for the retry.
     async fn write(&self, call: &Call, kind: OpKind, changes: Vec<Modify>, held: Held) -> Result<()> {
         let (mut backoff, mut ctx) = (Backoff::of(call), Cow::Borrowed(&call.ctx));
-        // If the range has opted in since the shared latches were taken, the write fails as busy.
-        let stamp = match self.stamper_for(call, &changes).filter(|_| held.is_exclusive()) {
-            Some(stamper) => {
-                Some((Box::pin(stamper.stamp(ctx.to_mut(), call.deadline)).await).map_err(super::read::read_failed)?)
-            }
-            None => None,
-        };
-        let mut held = Some((held, stamp));
+        let deletes = changes.iter().any(|change| !matches!(change, Modify::Put { .. }));
+        let mut held = Some((held, None, deletes.then(|| self.deletions.begin())));
         loop {
+            // A journal may have started since the latches were taken, and the last attempt was then rejected as busy.
+            if let Some((latches, stamp @ None, _)) = &mut held
+                && let Some(stamper) = self.stamper_for(call, &changes)
+            {
+                *stamp = Some(Box::pin(self.stamp(call, stamper, ctx.to_mut(), &changes, latches)).await?);
+            }
             let (sender, receiver) = oneshot::channel();
             let (mut latches, submitted) = (held.take(), runtime::now());
             let reply = move |outcome: std::result::Result<(), kv::Error>| {
@@ -241,4 +238,28 @@ impl Raw {
             return Err(Error::Region { kind, source });
         }
     }
+
+    /// Gives a journaled write its timestamp. It first exchanges shared latches for exclusive ones.
+    async fn stamp(
+        &self,
+        call: &Call,
+        stamper: &Arc<Stamper>,
+        ctx: &mut kv::Context,
+        changes: &[Modify],
+        held: &mut Held,
+    ) -> Result<Stamp> {
+        if !held.is_exclusive() {
+            *held = Held::default();
+            let exclusive = self.latches.swap(call.ctx.region, keys_of(changes));
+            *held = self.latched(call, OpKind::Write, exclusive).await?;
+        }
+        stamper.stamp(ctx, call.deadline).await.map_err(super::read::read_failed)
+    }
+}
+
+fn keys_of(changes: &[Modify]) -> impl Iterator<Item = &[u8]> {
+    changes.iter().map(|change| match change {
+        Modify::Put { key, .. } | Modify::Delete { key, .. } => &key[..],
+        Modify::DeleteRange { .. } => unreachable!("a range delete has an exclusive latch"),
+    })
 }

@@ -25,6 +25,7 @@ mod snapshots;
 mod standby;
 mod tidb_flashback;
 mod tikv;
+mod whole;
 
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};

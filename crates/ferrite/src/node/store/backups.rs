@@ -6,6 +6,7 @@ use std::sync::Arc;
 use backup::store::BackupService;
 use kv_server::disk::disk_space;
 use kv_server::service::ImportService;
+use storage::feed::Feeds;
 use storage::import::{self, Importer};
 
 use super::Base;
@@ -19,7 +20,13 @@ pub struct Backups {
 
 impl Backups {
     /// `bound` is the address that the store listens on.
-    pub(super) fn new(base: &Base<'_>, replication: &Replication, requests: &Requests, bound: SocketAddr) -> Backups {
+    pub(super) fn new(
+        base: &Base<'_>,
+        replication: &Replication,
+        requests: &Requests,
+        feeds: &Arc<Feeds>,
+        bound: SocketAddr,
+    ) -> Backups {
         let (config, identity, raft) = (base.config, base.identity(), &replication.raft);
         let importer = Arc::new(Importer::new(import::Parts {
             store: identity.store,
@@ -43,6 +50,7 @@ impl Backups {
             kv: Arc::new(raft.clone()),
             txn: requests.txn.clone(),
             importer: importer.clone(),
+            feeds: feeds.clone(),
             led_regions: Box::new(move || leader.led_regions()),
             free_space: Box::new(move || Ok(disk_space::usage(&measured, &disk, capacity)?.free)),
             disk_reserve: config.server.disk_reserve,

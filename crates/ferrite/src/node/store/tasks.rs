@@ -55,6 +55,7 @@ impl Tasks {
             limits: watch::Sender::default(),
         };
         let others = vec![
+            tokio::spawn(backups.service.clone().sweep_journals()),
             follow_rate_limits(base, replication, backups.service, heartbeat.limits.subscribe()),
             tokio::spawn(probes::watch_store(base.status.readiness.clone(), link.clone())),
             tokio::spawn(gc::run(requests.txn.clone(), requests.cluster.clone())),

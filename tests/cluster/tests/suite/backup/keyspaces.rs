@@ -137,24 +137,28 @@ async fn jobs_on_other_keyspaces_cost_a_tenant_nothing() {
     ctl(&cluster, &format!("backup verify {url}/whole"), 0);
 }
 
-/// Backs up the keyspace `shop` with its snapshot at `ts`, by resuming a backup that seems to have started then.
-async fn back_up_at(cluster: &Cluster, backups: &Backups, url: &str, ts: Ts) {
+/// Backs up the keyspace `shop` with its snapshot at `ts`, by resuming a backup that seems to have started then. It has the
+/// present raw keys.
+async fn back_up_at(cluster: &Cluster, url: &str, ts: Ts) {
     use backup::directory::Directory;
     use backup::summary::{MANIFEST, STARTED};
-    use proto::ferrite_backup::Manifest;
+    use proto::ferrite_backup::{BackupCheckpoint, Family, Manifest};
 
-    let open = |url: &str| Directory::open(backup::Location::parse(url).unwrap()).unwrap();
-    let model = backups.at("model");
-    ctl(cluster, &format!("backup create --to {model} --keyspace shop"), 0);
+    let directory = Directory::open(backup::Location::parse(url).unwrap()).unwrap();
+    ctl(cluster, &format!("backup create --to {url} --keyspace shop"), 0);
+    let mut model: Manifest = directory.read_message(MANIFEST).await.unwrap().0;
+    let mut pieces = std::mem::take(&mut model.pieces);
+    pieces.retain(|piece| backup::span::of(piece).family() != Family::Txn);
+    let name = format!("{}_{}_0.checkpoint", model.id, model.snapshot_ts);
+    directory.create_message(&name, &BackupCheckpoint { pieces }).await.unwrap();
     let started = Manifest {
         snapshot_ts: ts.0,
         snapshot_time_ms: ts.physical_ms(),
         finished_ts: 0,
-        pieces: Vec::new(),
-        ..open(&model).read_message(MANIFEST).await.unwrap().0
+        ..model
     };
-    std::fs::remove_dir_all(model).unwrap();
-    open(url).create_message(STARTED, &started).await.unwrap();
+    directory.discard(MANIFEST).await;
+    directory.create_message(STARTED, &started).await.unwrap();
     ctl(cluster, &format!("backup create --to {url} --keyspace shop"), 0);
 }
 
@@ -174,7 +178,7 @@ async fn a_restore_counts_what_clients_can_read_and_revives_on_request() {
     };
     shop.raw.put_with_ttl("cart", "old", ttl).await.unwrap();
     // Both carts are live at this snapshot, however long the backup takes.
-    back_up_at(&cluster, &backups, &url, commit_ts).await;
+    back_up_at(&cluster, &url, commit_ts).await;
     shop.commit(&[("z", None)]).await;
     wait_until("the expiry", async || {
         shop.raw_pairs().await.is_empty() && shop.txn_pairs().await.is_empty()
@@ -203,16 +207,17 @@ async fn a_backup_offers_nothing_of_a_keyspace_that_was_removed_meanwhile() {
     shop.put_both("key", "value").await;
     create(&cluster, "other").await.put_both("key", "value").await;
     ctl(&cluster, &format!("backup create --to {url}"), 0);
-    // This is what a backup leaves if it is killed before its first checkpoint.
+    // This is what an interrupted backup leaves if its checkpoints are lost.
     std::fs::rename(format!("{url}/MANIFEST"), format!("{url}/STARTED")).unwrap();
     ctl(&cluster, "keyspace disable shop", 0);
     ctl(&cluster, "keyspace remove shop --yes", 0);
     let summary = must_say(
         &cluster,
         &format!("backup create --to {url}"),
-        0,
+        1,
         "`shop` was removed during the backup",
     );
+    assert_eq!(summary["incomplete_keyspaces"], serde_json::json!(["shop"]));
     assert_eq!(summary["keyspaces"], serde_json::json!(["DEFAULT", "other"]));
     must_say(
         &cluster,
@@ -220,10 +225,9 @@ async fn a_backup_offers_nothing_of_a_keyspace_that_was_removed_meanwhile() {
         2,
         "was removed at",
     );
-    assert_eq!(
-        ctl(&cluster, &format!("restore --from {url} --dry-run"), 0).0["selected_pairs"],
-        2
-    );
+    let whole = format!("restore --from {url} --dry-run");
+    must_say(&cluster, &whole, 2, "because it was removed meanwhile");
+    assert_eq!(ctl(&cluster, &format!("{whole} --allow-gaps"), 0).0["selected_pairs"], 2);
 }
 
 #[test]

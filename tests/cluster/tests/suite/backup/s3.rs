@@ -84,11 +84,12 @@ async fn interrupted_backups_and_restores_resume() {
     let (create, restore) = (["backup", "create", "--to", &url], ["restore", "--from", &url]);
     let directory = s3.root.at("bucket/one");
 
-    s3.fail_data_requests_after(4, Fault::Hold);
+    // The raw keys come first, and have a checkpoint of their own.
+    s3.fail_data_requests_after(REGIONS + 2, Fault::Hold);
     let backup = Background::ctl(&source, &create);
-    let is_written = |path: &PathBuf| path.metadata().is_ok_and(|file| file.len() > 0);
+    let is_written = |path: &&PathBuf| path.metadata().is_ok_and(|file| file.len() > 0);
     wait_until("a checkpoint", async || {
-        files(&directory, ".checkpoint").iter().any(is_written)
+        files(&directory, ".checkpoint").iter().filter(is_written).count() > 1
     })
     .await;
     drop(backup);

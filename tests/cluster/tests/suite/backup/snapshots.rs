@@ -13,9 +13,10 @@ async fn a_backup_starts_over_if_its_snapshot_is_broken() {
     let Some(s3) = S3::start().await else { return };
     let (cluster, url) = (loaded_cluster().await, s3.url(SECRET));
     let (clients, create) = (Clients::of(&cluster).await, ["backup", "create", "--to", &url]);
-    s3.fail_data_requests_after(1, Fault::Hold);
+    // The raw keys come first, and have a checkpoint of their own.
+    s3.fail_data_requests_after(REGIONS + 1, Fault::Hold);
     let backup = Background::ctl(&cluster, &create);
-    let is_saved = async || !files(s3.root.at("bucket/one"), ".checkpoint").is_empty();
+    let is_saved = async || files(s3.root.at("bucket/one"), ".checkpoint").len() > 1;
     wait_until("a checkpoint", is_saved).await;
     drop(backup);
     s3.set_policy(|_| None);

@@ -1,0 +1,67 @@
+//! Lets a backup run beside the restore of some of its keys.
+//!
+//! The stores reject the backup's reads of the keys that a restore has replaced. If those are within one keyspace, a backup of
+//! the whole cluster leaves them out and marks the keyspace as incomplete, so it stays right for all others. Otherwise it waits
+//! for the restore, and starts over.
+
+use std::time::Duration;
+
+use backup::remote::Route;
+use backup::{Result, span};
+use base::{Ts, runtime};
+use proto::ferrite_backup::{ExportRequest, Piece, Span};
+use proto::jobs::RESTORE;
+
+use super::Job;
+use crate::breaks::{self, Break, Cause};
+use crate::{export, lease};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+impl Job<'_> {
+    /// Waits for the running restores whose keys the backup cannot leave out.
+    pub(super) async fn wait_for_restores(&self) -> Result<()> {
+        let is_in_the_way = |job: &proto::ferrite_backup::Job| {
+            let is_isolated = self.isolates_keyspaces && span::keyspace_of(&job.spans).is_some();
+            job.kind == RESTORE && !is_isolated && span::overlap(&job.spans, &self.header.spans)
+        };
+        while lease::list(self.cluster).await?.running.iter().any(is_in_the_way) {
+            runtime::sleep(POLL_INTERVAL).await;
+        }
+        Ok(())
+    }
+
+    /// Like [`export::piece`]. Returns a piece without a file for the keys that the restore of one keyspace has replaced.
+    pub(super) async fn export_piece(&self, route: &Route, request: &mut ExportRequest) -> Result<Piece> {
+        let error = match export::piece(self.cluster, route, request).await {
+            Err(error) if self.can_be_whole && self.isolates_keyspaces && !error.is_transient() => error,
+            exported => return exported,
+        };
+        // A log that continues this backup has a copy of exactly the keys of each restore that ends after the snapshot.
+        let since = Ts(request.snapshot_ts);
+        let history = breaks::list(self.cluster, std::slice::from_ref(&route.span)).await?;
+        let is_restore = |found: &&Break| found.cause() == Cause::Restore && (found.is_open() || found.times().end > since);
+        let spans = history.breaks.iter().filter(is_restore).map(Break::span);
+        let restored = spans.filter_map(|keys| Some((span::keyspace_of(std::slice::from_ref(&keys))?, keys)));
+        let Some((id, keys)) = restored.min_by(|(_, a), (_, b)| a.start.cmp(&b.start)) else {
+            return Err(error);
+        };
+        let until = |end| Span {
+            end,
+            ..route.span.clone()
+        };
+        if keys.start > route.span.start {
+            let before = Route {
+                region: route.region.clone(),
+                leader: route.leader,
+                span: until(keys.start),
+            };
+            return export::piece(self.cluster, &before, request).await;
+        }
+        Ok(Piece {
+            span: Some(until(keys.end)),
+            restored_keyspace: Some(id),
+            ..Piece::default()
+        })
+    }
+}
