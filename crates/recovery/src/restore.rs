@@ -3,7 +3,7 @@
 //! 1. **Plan** (`plan`) checks the stores, the disk space, the keyspaces, the placement rules and the fences. It reads every
 //!    file, and counts the pairs that the restore will leave. It changes nothing, and gives all warnings.
 //! 2. **Act** installs the keyspaces and their grants (`access`), closes the target range, ends the transactions that
-//!    depend on it (`settle`), clears it, and ingests the files (`ingest`).
+//!    depend on it (`settle`), writes the `etcd` keys, clears the range, and ingests the files (`ingest`).
 //! 3. **Verify** (`verify`) compares the range with the backup, by checksums that the stores compute.
 //!
 //! The range stays [closed](super::breaks) until the third step has succeeded. The job is recorded as unfinished for longer than
@@ -14,6 +14,7 @@
 
 mod access;
 mod batches;
+mod etcd;
 mod ingest;
 mod placement;
 mod plan;
@@ -182,6 +183,13 @@ impl Run<'_> {
         if plan.regions_with_data > 0 && !self.options.replace {
             return Err(Error::NotEmpty(plan.target));
         }
+        if let count @ 1.. = plan.replaced_etcd_keys
+            && !self.options.replace
+        {
+            return Err(Error::Infeasible(format!(
+                "the cluster has {count} etcd keys that differ from the backup's; pass --yes to replace or delete them"
+            )));
+        }
         Ok((plan, metadata, access))
     }
 
@@ -218,6 +226,7 @@ impl Run<'_> {
         self.token.set(token);
         if resumed_files.is_none() {
             Box::pin(settle::run(cluster, &work.spans)).await?;
+            etcd::Changes::plan(cluster, work.etcd.as_ref()).await?.apply(cluster).await?;
             self.prepare().await?;
         }
         self.ingest_all(resumed_files.unwrap_or(0)).await?;

@@ -63,8 +63,9 @@ pub(super) async fn start(
     node.sync_policy().await?;
     node.heartbeat().await?;
 
-    let backups = node.backups(importer.clone());
+    let backups = node.backups(importer.clone(), feeds.clone());
     let feed_service = FeedService::new(feeds.clone(), node.identity);
+    runtime::spawn(backups.clone().sweep_journals());
     let routes = Routes::new(node.tikv().into_server())
         .add_service(backups.server())
         .add_service(ImportService::new(importer, backups, node.identity).server())
@@ -151,7 +152,7 @@ impl Node {
         importer
     }
 
-    fn backups(&self, importer: Arc<Importer>) -> BackupService {
+    fn backups(&self, importer: Arc<Importer>, feeds: Arc<Feeds>) -> BackupService {
         let host = self.host.clone();
         BackupService::new(backup::store::Parts {
             // A rate limit would block the simulator's thread.
@@ -165,6 +166,7 @@ impl Node {
             kv: host.clone(),
             txn: self.txn.clone(),
             importer,
+            feeds,
             led_regions: Box::new(move || host.led().map(|led| led.region).collect()),
             free_space: Box::new(|| Ok(CAPACITY)),
             disk_reserve: ByteSize(0),

@@ -27,6 +27,7 @@ mod standby;
 mod tidb_flashback;
 mod tikv;
 mod watches;
+mod whole;
 
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
