@@ -28,7 +28,8 @@ pub struct Entry {
     /// A copy of the directory's owner has taken it. Only a restore that names the backup uses it.
     pub is_foreign: bool,
     pub directory: Directory,
-    /// The manifest without its pieces and sections. An incomplete backup has one too, and a finished one in TiKV's format has none.
+    /// The manifest without its pieces, sections and etcd keys. An incomplete backup has one too, and a finished one in TiKV's
+    /// format has none.
     pub header: Option<Manifest>,
     /// Other backups may be below this one. See [`migrate`](crate::migrate).
     pub(crate) may_have_directories: bool,
@@ -181,6 +182,7 @@ impl Entry {
                 detach(&Manifest {
                     pieces: Vec::new(),
                     sections: Vec::new(),
+                    etcd: None,
                     ..header
                 })
             }),

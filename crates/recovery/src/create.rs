@@ -189,6 +189,9 @@ async fn run<'a>(
     is_resumed: bool,
     report: Report<'_>,
 ) -> Result<Summary> {
+    if let Some(link) = &job.header.base {
+        backup::increments::mark(&job.directory, link).await?;
+    }
     let (options, hold) = (job.options, job.gc_hold());
     job.reads_journal = raw::lacks_snapshot(&job.header);
     hold.set(job.held_ts(), GC_HOLD_TTL)
@@ -270,8 +273,11 @@ impl<'a> Job<'a> {
             self.cluster.timestamp().await?
         };
         let mut survey = Survey::take(self.cluster, &self.header.spans, now).await?;
+        self.has_fenced_keys = survey.has_fenced_keys;
         if self.isolates_keyspaces {
             survey.isolate_keyspaces(&mut self.header.incomplete_keyspaces, !self.options.is_log_base);
+        } else {
+            survey.check_keyspaces_are_whole(&self.header.spans)?;
         }
         survey.check_restores()?;
         survey.check_flashbacks()?;

@@ -27,7 +27,7 @@ use storage::error::WireError;
 use txn::mvcc::Version;
 
 use super::source::Source;
-use super::{BackupService, Served, Slot, check_within, raw_cf, read_error, region_error};
+use super::{BackupService, Served, Slot, check_within, raw_cf, raw_error, read_error, region_error};
 use crate::{checksum, span};
 
 /// What happened to some raw keys between the start of their copy and the snapshot.
@@ -122,8 +122,8 @@ impl BackupService {
     }
 
     pub(super) async fn raw_view(&self, call: &Call, span: &Span) -> Served<engine::kv::SnapshotRef> {
-        let snapshot = storage::call::snapshot(&*self.parts.kv, call, base::runtime::now()).await;
-        let snapshot = snapshot.map_err(region_error)?;
+        let (raw, ranges) = (self.parts.importer.raw(), || [Range::new(&span.start, &span.end)]);
+        let snapshot = raw.view(call, base::runtime::now(), ranges).await.map_err(raw_error)?;
         check_within(&*snapshot, span).map(|()| snapshot)
     }
 }

@@ -301,7 +301,6 @@ impl<'a> Exporter<'a> {
         let mut request = ExportRequest {
             source: Some(RegionSpan {
                 reads_recovery_point: self.job.has_fenced_keys,
-                skips_restores: !header.incomplete_keyspaces.is_empty(),
                 ..RegionSpan::default()
             }),
             storage: directory.location.to_wire(),

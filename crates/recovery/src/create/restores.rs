@@ -9,11 +9,11 @@ use std::time::Duration;
 use backup::remote::Route;
 use backup::{Result, span};
 use base::{Ts, runtime};
-use proto::ferrite_backup::{ExportRequest, Piece, Span};
+use proto::ferrite_backup::{ExportRequest, Piece};
 use proto::jobs::RESTORE;
 
 use super::Job;
-use crate::breaks::{self, Break, Cause};
+use crate::breaks::Break;
 use crate::{export, lease};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -33,35 +33,12 @@ impl Job<'_> {
 
     /// Like [`export::piece`]. Returns a piece without a file for the keys that the restore of one keyspace has replaced.
     pub(super) async fn export_piece(&self, route: &Route, request: &mut ExportRequest) -> Result<Piece> {
-        let error = match export::piece(self.cluster, route, request).await {
-            Err(error) if self.can_be_whole && self.isolates_keyspaces && !error.is_transient() => error,
-            exported => return exported,
-        };
+        if !(self.can_be_whole && self.isolates_keyspaces) {
+            return export::piece(self.cluster, route, request).await;
+        }
         // A log that continues this backup has a copy of exactly the keys of each restore that ends after the snapshot.
         let since = Ts(request.snapshot_ts);
-        let history = breaks::list(self.cluster, std::slice::from_ref(&route.span)).await?;
-        let is_restore = |found: &&Break| found.cause() == Cause::Restore && (found.is_open() || found.times().end > since);
-        let spans = history.breaks.iter().filter(is_restore).map(Break::span);
-        let restored = spans.filter_map(|keys| Some((span::keyspace_of(std::slice::from_ref(&keys))?, keys)));
-        let Some((id, keys)) = restored.min_by(|(_, a), (_, b)| a.start.cmp(&b.start)) else {
-            return Err(error);
-        };
-        let until = |end| Span {
-            end,
-            ..route.span.clone()
-        };
-        if keys.start > route.span.start {
-            let before = Route {
-                region: route.region.clone(),
-                leader: route.leader,
-                span: until(keys.start),
-            };
-            return export::piece(self.cluster, &before, request).await;
-        }
-        Ok(Piece {
-            span: Some(until(keys.end)),
-            restored_keyspace: Some(id),
-            ..Piece::default()
-        })
+        let skips = |found: &Break| (found.is_open() || found.times().end > since) && span::keyspace_of(&[found.span()]).is_some();
+        export::piece_without_restores(self.cluster, route, request, skips).await
     }
 }

@@ -19,7 +19,7 @@ use futures::{StreamExt, TryStreamExt, stream};
 use proto::ferrite_backup::{ExportRequest, Family, Gap, Piece, RegionSpan, Replacement, Span};
 
 use super::Recorder;
-use crate::breaks::Cause;
+use crate::breaks::{self, Cause};
 use crate::follow::spans::SpanSet;
 use crate::follow::{Notice, feeds};
 use crate::{export, history};
@@ -213,7 +213,6 @@ impl Recorder<'_> {
             // The keys of a standby or of a restore have a gap.
             source: Some(RegionSpan {
                 reads_recovery_point: true,
-                skips_restores: true,
                 ..RegionSpan::default()
             }),
             storage: self.track.directory.location.to_wire(),
@@ -223,7 +222,8 @@ impl Recorder<'_> {
             ..ExportRequest::default()
         };
         let step = async |route| {
-            let piece = export::piece(follower.cluster, &route, &mut request).await?;
+            let is_closed = |restore: &breaks::Break| restore.is_open() && restore.times().end <= ts;
+            let piece = export::piece_without_restores(follower.cluster, &route, &mut request, is_closed).await?;
             let end = span::of(&piece).end;
             pieces.extend(piece.file.is_some().then_some(piece));
             Ok(end)

@@ -49,6 +49,17 @@ async fn broken_chains_are_reported_and_pruning_keeps_whole_ones() {
     assert_eq!(column(&cluster, &["backup", "list", &root], "location"), [full, next.clone()]);
     assert_eq!((files(&old, "").len(), Path::new(&old_next).exists()), (1, false));
     must_succeed(&cluster, &["backup", "verify", &next]);
+
+    // An increment in another directory keeps its chain for as long as it exists.
+    let (elsewhere, newer) = (Backups::new(), backups.at("6"));
+    must_succeed(
+        &cluster,
+        &["backup", "create", "--to", &elsewhere.at("next"), "--base", &next],
+    );
+    must_succeed(&cluster, &["backup", "create", "--to", &newer]);
+    assert_eq!(prune("0", "--yes"), ["base", "base", "latest"]);
+    drop(elsewhere);
+    assert_eq!(prune("0", "--yes"), ["old", "old", "latest"]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
