@@ -7,12 +7,12 @@
 //! A PD that was rebuilt from the stores has lost the policy, which must not count as a revocation. Two facts reveal the loss:
 //! enforcement never returns to `Unset`, and PD never forgets a keyspace, not even a removed one.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashMap};
 
 use base::KeyRange;
 use proto::ferrite_backup::{LogTenants, Span};
 use proto::ferrite_tenant::grant::Scope;
-use proto::ferrite_tenant::{Enforcement, Grant, Policy};
+use proto::ferrite_tenant::{Edit, Enforcement, Grant, Policy};
 use proto::revocation;
 
 use crate::span;
@@ -31,6 +31,36 @@ pub fn narrow(policy: &Policy, spans: &[Span]) -> Policy {
     part.grants.retain(|grant| has_grant(spans, grant));
     part.keyspaces.retain(|keyspace| has_keyspace(spans, keyspace.id));
     part
+}
+
+/// Keeps the part of `edit` that belongs to `spans`.
+pub fn narrow_edit(edit: &mut Edit, spans: &[Span]) {
+    edit.keyspaces.retain(|keyspace| has_keyspace(spans, keyspace.id));
+    edit.grants.retain(|grant| has_grant(spans, grant));
+    edit.quotas.retain(|keyspace| has_keyspace(spans, keyspace.id));
+}
+
+/// Takes from an earlier `policy` all access that the `latest` one does not give. To start enforcement also takes access away.
+pub fn restrict(policy: &mut Policy, latest: &Policy) {
+    let allowed = HashMap::<_, _>::from_iter(latest.grants.iter().map(|grant| ((&grant.name, &grant.scope), grant.access)));
+    let limits = Vec::from_iter(
+        policy
+            .grants
+            .iter()
+            .map(|grant| allowed.get(&(&grant.name, &grant.scope)).copied()),
+    );
+    let kept = std::mem::take(&mut policy.grants)
+        .into_iter()
+        .zip(limits)
+        .filter_map(|(grant, limit)| {
+            let access = grant.access.min(limit?);
+            Some(Grant { access, ..grant })
+        });
+    policy.grants = kept.collect();
+    revocation::merge(&mut policy.revocations, &latest.revocations);
+    if latest.enforcement() == Enforcement::On {
+        policy.set_enforcement(Enforcement::On);
+    }
 }
 
 /// Removes the grants and quotas of the keyspaces that are not among `ids`, and returns them.
@@ -66,7 +96,7 @@ pub fn update(policy: &mut Policy, mut records: Vec<Record>) {
     }
 }
 
-/// Returns the next record of a log: what PD knows now, and what it has lost since the `previous` record.
+/// Returns what PD knows now, and what it has lost since the `previous` record.
 pub fn inherit(mut current: LogTenants, mut previous: LogTenants) -> LogTenants {
     let (ids, names): (BTreeSet<_>, BTreeSet<_>) = current.keyspaces.iter().map(|known| (known.id, &known.name)).unzip();
     previous

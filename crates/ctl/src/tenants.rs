@@ -217,7 +217,11 @@ impl Link {
 
     pub async fn describe(&mut self) -> anyhow::Result<DescribeResponse> {
         let cluster_id = self.cluster_id;
-        call(self.timeout, self.client.describe(DescribeRequest { cluster_id })).await
+        let request = DescribeRequest {
+            cluster_id,
+            ..DescribeRequest::default()
+        };
+        call(self.timeout, self.client.describe(request)).await
     }
 
     /// Applies a change. Returns false, after a warning, if a node has not confirmed it.
@@ -226,8 +230,8 @@ impl Link {
             ignores_role: Some(self.ignores_role),
             cluster_id: self.cluster_id,
             change: Some(Change {
-                now_ms: 0,
                 kind: Some(kind),
+                ..Change::default()
             }),
         };
         let changed = call(self.timeout + CHANGE_TIMEOUT, self.client.change(request)).await?;

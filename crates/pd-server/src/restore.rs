@@ -44,6 +44,8 @@ impl RestorePd for RestoreService {
             config: keyspace.config,
             ..CreateKeyspace::default()
         };
-        self.run(cluster_id, pd::Request::CreateKeyspace(command)).await
+        let request = crate::tenants::creation(&self.0, command).await;
+        self.run(cluster_id, request.map_err(|error| Status::unavailable(error.to_string()))?)
+            .await
     }
 }

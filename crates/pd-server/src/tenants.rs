@@ -7,7 +7,7 @@ use std::io;
 use std::pin::pin;
 use std::time::Duration;
 
-use base::runtime;
+use base::{Ts, runtime};
 use futures::future::{join_all, select_ok};
 use net::addr::strip_scheme;
 use net::tenants::{Caller, Registry};
@@ -62,7 +62,11 @@ pub fn follow(handle: &Handle, registry: Registry) {
 
 /// Returns the policy, the keyspaces and their usage.
 pub async fn describe(handle: &Handle) -> Result<DescribeResponse, pd::Error> {
-    match ask(handle, Request::Tenants(TenantRequest::Describe)).await? {
+    read(handle, TenantRequest::Describe).await
+}
+
+async fn read(handle: &Handle, request: TenantRequest) -> Result<DescribeResponse, pd::Error> {
+    match ask(handle, Request::Tenants(request)).await? {
         Reply::Tenants(described) => Ok(*described),
         other => unreachable!("unexpected reply type: {other:?}"),
     }
@@ -78,7 +82,13 @@ pub async fn full(handle: &Handle, limit: usize) -> Result<Vec<KeyspaceMeta>, pd
 /// Creates a keyspace for an admin, if the cluster's role allows it.
 pub(crate) async fn create_keyspace(handle: &Handle, command: CreateKeyspace) -> Result<Reply, pd::Error> {
     roles(handle).await?.check_new_keyspace()?;
-    ask(handle, Request::CreateKeyspace(command)).await
+    ask(handle, creation(handle, command).await?).await
+}
+
+/// Returns the request that creates a keyspace now.
+pub(crate) async fn creation(handle: &Handle, command: CreateKeyspace) -> Result<Request, pd::Error> {
+    let ts = timestamp(handle).await?.0;
+    Ok(Request::CreateKeyspace(CreateKeyspace { ts, ..command }))
 }
 
 /// Applies an admin's change, if the role allows it. Returns the keyspace whose state or configuration it has changed.
@@ -94,7 +104,16 @@ async fn check_role(handle: &Handle, kind: &Kind) -> Result<(), pd::Error> {
 }
 
 async fn apply(handle: &Handle, kind: Kind) -> Result<Option<KeyspaceMeta>, pd::Error> {
-    Ok(keyspaces(ask(handle, Request::Tenants(TenantRequest::Change(kind))).await?).pop())
+    let request = TenantRequest::Change(kind, timestamp(handle).await?);
+    Ok(keyspaces(ask(handle, Request::Tenants(request)).await?).pop())
+}
+
+/// A change gets its timestamp before it takes effect, so it precedes every commit that depends on it.
+async fn timestamp(handle: &Handle) -> Result<Ts, pd::Error> {
+    match ask(handle, Request::Tso { count: 1 }).await? {
+        Reply::Timestamps { last, .. } => Ok(last),
+        other => unreachable!("unexpected reply type: {other:?}"),
+    }
 }
 
 #[tonic::async_trait]
@@ -104,12 +123,17 @@ impl Tenants for TenantService {
         self.check_cluster(request.cluster_id)?;
         let kind = request.change.and_then(|change| change.kind);
         let mut kind = kind.ok_or_else(|| Status::invalid_argument("this version does not support that change"))?;
-        if !request.ignores_role.unwrap_or(false) {
+        let obeys_role = !request.ignores_role.unwrap_or(false);
+        if obeys_role {
             check_role(&self.handle, &kind).await.map_err(to_status)?;
         }
         let nodes = self.nodes().await?;
         if starts_enforcement(&kind, self.handle.status().tenants.enforcement()) {
             self.check_can_enforce(&nodes).await?;
+            // That takes long enough for a switchover, whose last recovery point would lack this change.
+            if obeys_role {
+                check_role(&self.handle, &kind).await.map_err(to_status)?;
+            }
         }
         if let Kind::RevokeCertificates(request) = &mut kind {
             self.prepare_revocation(request, &caller, &nodes).await?;
@@ -136,7 +160,12 @@ impl Tenants for TenantService {
     async fn describe(&self, call: Call<DescribeRequest>) -> Result<Response<DescribeResponse>, Status> {
         self.check_cluster(call.get_ref().cluster_id)?;
         let obstacle = Caller::of(&call).grant_obstacle().unwrap_or_default().to_owned();
-        let described = describe(&self.handle).await.map_err(to_status)?;
+        let has_state = call.get_ref().has_state;
+        let request = match call.get_ref().events_after_ts.map(Ts) {
+            Some(after) => TenantRequest::Events { after, has_state },
+            None => TenantRequest::Describe,
+        };
+        let described = read(&self.handle, request).await.map_err(to_status)?;
         Ok(Response::new(DescribeResponse {
             obstacle,
             requires_grants: Caller::of(&call).are_grants_enforced(),

@@ -36,7 +36,7 @@
 //!
 //! | Modules | Contents |
 //! |---|---|
-//! | [`etcd`], [`tokens`], [`upgrade`], [`metrics`], [`injected_bugs`] | Self-contained parts, including the etcd store |
+//! | [`etcd`], [`timeline`], [`tokens`], [`upgrade`], [`metrics`], [`injected_bugs`] | Self-contained parts, such as the etcd store |
 //! | `error` | [`Error`] |
 //! | [`cluster`], [`agreed_time`], [`tso`] | Regions, stores, links, labels, placement rules and keyspaces; the time; timestamps |
 //! | [`gc`], [`schedule`], [`backups`], [`role`] | GC policy; operators and schedulers; backup schedules; primary or standby |
@@ -75,6 +75,7 @@ pub mod shell;
 pub mod state;
 #[cfg(test)]
 mod tests;
+pub mod timeline;
 pub mod tokens;
 pub mod tso;
 pub mod upgrade;

@@ -428,10 +428,7 @@ impl<T> Machine<T> {
                 Ok(Step::Propose(Command::Bootstrap(record::Bootstrap { store, regions })))
             }
             Request::PutStore(store) => Ok(Step::Propose(Command::PutStore(record::PutStore { store: Some(store) }))),
-            Request::CreateKeyspace(mut keyspace) => {
-                keyspace.now_seconds = wall.seconds();
-                Ok(Step::Propose(Command::CreateKeyspace(keyspace)))
-            }
+            Request::CreateKeyspace(keyspace) => Ok(self.plan_keyspace(wall, keyspace)),
             Request::Keyspace(name) => {
                 let found = self.state.keyspaces.find(&name).cloned();
                 Ok(Step::Reply(Reply::Keyspaces(found.into_iter().collect())))

@@ -99,9 +99,15 @@ impl Request {
 /// A request about grants, quotas and the states of keyspaces.
 #[derive(Clone, Debug, PartialEq)]
 pub enum TenantRequest {
-    /// The reply lists the keyspace whose state or configuration has changed, if any.
-    Change(change::Kind),
+    /// The timestamp is a new one. The reply lists the keyspace whose state or configuration has changed, if any.
+    Change(change::Kind, Ts),
     Describe,
+    /// Like `Describe`, with the events after this timestamp instead of the usage.
+    Events {
+        after: Ts,
+        /// The caller has the state that follows the event at `after`.
+        has_state: bool,
+    },
     /// Lists the enabled keyspaces that have reached their space quota.
     Full {
         limit: usize,

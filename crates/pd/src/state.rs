@@ -32,6 +32,7 @@ use crate::gc::clock::Gaps;
 use crate::gc::{Gc, Scope, Scopes};
 use crate::request::Reply;
 use crate::schedule::config::Scheduling;
+use crate::timeline::History;
 use crate::{Error, MemberId, tso, upgrade};
 
 const REPLICAS_MAX: u32 = 7;
@@ -64,6 +65,8 @@ pub struct State {
     pub keyspaces: Keyspaces,
     /// Grants, quotas, and the keyspaces that are not enabled.
     pub tenants: Arc<Policy>,
+    /// The latest changes of `keyspaces` and `tenants`.
+    pub tenant_history: History,
     /// The backup schedules, their results and their agents.
     pub backups: Arc<Backups>,
     /// The formats and commands that the cluster may use. It is below the floor until a leader of this release has raised it.
@@ -90,6 +93,7 @@ impl Default for State {
             etcd: Etcd::default(),
             keyspaces: Keyspaces::default(),
             tenants: Arc::default(),
+            tenant_history: History::default(),
             backups: Arc::default(),
             level: ClusterLevel::from(0),
             external_ts: Ts::default(),
@@ -146,7 +150,7 @@ impl State {
                 return Ok(Reply::Backups(self.backups.clone()));
             }
             Command::SuspendBackups(_) => self.suspend_backups(),
-            Command::CreateKeyspace(c) => return self.keyspaces.create(c).map(|made| Reply::Keyspaces(vec![made])),
+            Command::CreateKeyspace(c) => return self.create_keyspace(c),
         }
         Ok(Reply::Done)
     }
@@ -379,6 +383,7 @@ impl State {
             feature_level: self.level.into(),
             external_ts: self.external_ts.0,
             tenants: (self.tenants.version > 0).then(|| Policy::clone(&self.tenants)),
+            tenant_history: self.tenant_history.head().is_some().then(|| self.tenant_history.after(Ts(0))),
             backups: (*self.backups != Backups::default()).then(|| Backups::clone(&self.backups)),
         }
     }
@@ -423,6 +428,7 @@ impl State {
             etcd: Etcd::from_record(record.etcd.unwrap_or_default()),
             keyspaces: Keyspaces::from_record(record.keyspaces, record.keyspace_id_next),
             tenants: Arc::new(record.tenants.unwrap_or_default()),
+            tenant_history: record.tenant_history.unwrap_or_default().into(),
             backups: Arc::new(record.backups.unwrap_or_default()),
             level: record.feature_level.into(),
             external_ts: Ts(record.external_ts),

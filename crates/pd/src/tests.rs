@@ -2,7 +2,15 @@
 
 /// A top-level module may use itself and the layers before its own. `MemberId` is defined in the crate root.
 const LAYERS: [&[&str]; 10] = [
-    &["etcd", "tokens", "upgrade", "metrics", "injected_bugs", "MemberId"],
+    &[
+        "etcd",
+        "timeline",
+        "tokens",
+        "upgrade",
+        "metrics",
+        "injected_bugs",
+        "MemberId",
+    ],
     &["error"],
     &["agreed_time", "cluster", "tso"],
     &["gc", "schedule", "backups", "role"],

@@ -11,6 +11,7 @@
 use backup::Coverage;
 use base::{Ts, WallTime};
 use proto::ferrite_backup::{Job, StandbyCheckpoint, StandbyLink};
+use proto::keyspacepb::{KeyspaceMeta, KeyspaceState};
 
 /// Returns the target's timestamp up to which no break has left the standby wrong.
 pub(crate) fn checked_ts(state: &StandbyCheckpoint) -> Ts {
@@ -28,6 +29,13 @@ pub fn source_time(state: &StandbyCheckpoint) -> Option<WallTime> {
         (0, ts) => Some(WallTime(Ts(ts).physical_ms())),
         (time_ms, _) => Some(WallTime(time_ms)),
     }
+}
+
+/// Returns true if a standby's recovery point has passed the removal of one of its `removed_keyspaces`. Release 0.6.0 lists and
+/// archives a keyspace however far its data lags. One that it has archived after the point keeps its keys.
+pub(crate) fn has_passed_removal(state: &StandbyCheckpoint, keyspace: &KeyspaceMeta) -> bool {
+    let point_seconds = source_time(state).unwrap_or_default().seconds() as i64;
+    state.tenants_ts > 0 || (keyspace.state() == KeyspaceState::Archived && keyspace.state_changed_at < point_seconds)
 }
 
 /// Returns the link of a standby of these `keys` of its source. Releases before 0.6.0 record none.
@@ -70,6 +78,23 @@ mod tests {
         assert!(link(&state, &all).is_whole_cluster && !link(&state, &keyspace).is_whole_cluster);
         state.carried = Some(Default::default());
         assert!(!link(&state, &all).is_whole_cluster);
+    }
+
+    #[test]
+    fn an_old_standby_keeps_a_keyspace_that_it_has_archived_after_its_point() {
+        let keyspace = KeyspaceMeta {
+            state: KeyspaceState::Archived.into(),
+            state_changed_at: 10,
+            ..KeyspaceMeta::default()
+        };
+        let point_at = |source_time_ms| StandbyCheckpoint {
+            source_time_ms,
+            ..StandbyCheckpoint::default()
+        };
+        assert_eq!(
+            [9000, 11_000].map(|ms| has_passed_removal(&point_at(ms), &keyspace)),
+            [false, true]
+        );
     }
 
     #[test]

@@ -1,19 +1,26 @@
 //! How jobs read and change the keyspaces, grants and quotas of a cluster. All of it requires the admin role.
 
+mod enact;
+mod timeline;
+
 use std::cell::Cell;
 
 use backup::log::clock;
 use backup::remote::Route;
+use backup::stored::is_removed;
 use backup::{Error, Result, policy, span};
+use base::Ts;
 use bytes::Bytes;
 use proto::ferrite_backup::backup_store_client::BackupStoreClient;
 use proto::ferrite_backup::restore_pd_client::RestorePdClient;
-use proto::ferrite_backup::{Family, LogTenants, RestoreKeyspaceRequest, Span};
+use proto::ferrite_backup::{Family, LogTenants, Manifest, RestoreKeyspaceRequest, Span};
 use proto::ferrite_tenant::change::Kind;
 use proto::ferrite_tenant::tenants_client::TenantsClient;
-use proto::ferrite_tenant::{Change, ChangeRequest, ChangeResponse, DescribeRequest, Policy};
+use proto::ferrite_tenant::{Change, ChangeRequest, ChangeResponse, DescribeRequest, DescribeResponse, Edit, Policy};
 use proto::keyspacepb::KeyspaceMeta;
 
+pub use self::enact::enact;
+pub use self::timeline::{News, Timeline};
 use crate::Connections;
 
 const PROBES_AT_ONCE: usize = 16;
@@ -29,20 +36,50 @@ pub struct Tenants {
 }
 
 impl Tenants {
+    pub fn new(keyspaces: Vec<KeyspaceMeta>, policy: Policy) -> Tenants {
+        Tenants {
+            keyspaces,
+            policy,
+            obstacle: String::new(),
+        }
+    }
+
     pub async fn read(cluster: &Connections) -> Result<Tenants> {
         let request = DescribeRequest {
             cluster_id: cluster.id(),
+            ..DescribeRequest::default()
         };
-        let describe = async |channel| {
-            TenantsClient::new(channel)
-                .max_decoding_message_size(usize::MAX)
-                .describe(request)
-                .await
+        Ok(Tenants::of(describe(cluster, request).await?, cluster))
+    }
+
+    /// Returns the tenants at the snapshot of a backup that has read all its keys. A keyspace that was removed since then counts as
+    /// removed, because the backup may lack its keys.
+    pub async fn of_backup(cluster: &Connections, header: &Manifest) -> Result<Tenants> {
+        // A standby gets the tenants of a recovery point after that point's timestamp.
+        let ts = if header.standby_points.is_empty() {
+            Ts(header.snapshot_ts)
+        } else {
+            Ts::MAX
         };
-        let described = cluster.call_pd(describe).await?;
+        let mut timeline = Timeline::new(ts);
+        timeline.refresh(cluster).await?;
+        if timeline.last_event(Ts::MAX) <= ts {
+            return Ok(timeline.latest().clone());
+        }
+        let removals = Edit {
+            keyspaces: Vec::from_iter(timeline.latest().keyspaces.iter().filter(|own| is_removed(own)).cloned()),
+            ..Edit::default()
+        };
+        let mut then = timeline.at_with(ts, Some(&removals));
+        // With the latest version, the absence of a later grant would count as its revocation.
+        then.policy.version = then.policy.version.min(header.snapshot_time_ms);
+        Ok(then)
+    }
+
+    fn of(described: DescribeResponse, cluster: &Connections) -> Tenants {
         // PD names no obstacle to a caller without TLS. A simulated network has none either, but its clusters carry grants.
         let is_plain = described.obstacle.is_empty() && !cluster.pd().dialer().is_secure() && !base::runtime::is_simulated();
-        Ok(Tenants {
+        Tenants {
             keyspaces: described.keyspaces,
             policy: described.policy.unwrap_or_default(),
             obstacle: if is_plain {
@@ -50,7 +87,12 @@ impl Tenants {
             } else {
                 described.obstacle
             },
-        })
+        }
+    }
+
+    pub fn keyspace(&self, id: u32) -> Option<&KeyspaceMeta> {
+        let found = self.keyspaces.binary_search_by_key(&id, |keyspace| keyspace.id);
+        found.ok().map(|at| &self.keyspaces[at])
     }
 
     /// Returns why a job that fills `spans` must not make this cluster enforce grants.
@@ -93,13 +135,18 @@ pub(crate) async fn send(cluster: &Connections, kind: Kind) -> Result<ChangeResp
         ignores_role: Some(true),
         cluster_id: cluster.id(),
         change: Some(Change {
-            now_ms: 0,
             kind: Some(kind),
+            ..Change::default()
         }),
     };
     cluster
         .call_pd(async |channel| TenantsClient::new(channel).change(request.clone()).await)
         .await
+}
+
+async fn describe(cluster: &Connections, request: DescribeRequest) -> Result<DescribeResponse> {
+    let client = |channel| TenantsClient::new(channel).max_decoding_message_size(usize::MAX);
+    cluster.call_pd(async |channel| client(channel).describe(request).await).await
 }
 
 /// Like [`change`], for one that may start enforcement. Fails if a node may still serve every client.

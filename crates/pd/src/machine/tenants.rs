@@ -1,5 +1,7 @@
 //! Serves the requests about grants and quotas. [`crate::state`] applies their changes.
 
+use base::Ts;
+use base::level::gates;
 use proto::ferrite_tenant::change::Kind;
 use proto::ferrite_tenant::{Change, DescribeResponse, Enforcement, Policy, Priority, RevokeCertificates};
 use proto::keyspacepb::KeyspaceState;
@@ -11,6 +13,11 @@ use crate::request::TenantRequest;
 const GC_LIFE_TIMES_MS: std::ops::RangeInclusive<u64> = 1000..=3650 * 86_400_000;
 
 impl<T> Machine<T> {
+    pub(super) fn plan_keyspace(&self, wall: WallTime, mut keyspace: record::CreateKeyspace) -> Step {
+        (keyspace.now_seconds, keyspace.ts) = (wall.seconds(), event_ts(self.state.level, wall, Ts(keyspace.ts)));
+        Step::Propose(Command::CreateKeyspace(keyspace))
+    }
+
     pub(super) fn on_tenants(
         &mut self,
         now: MonoTime,
@@ -18,17 +25,19 @@ impl<T> Machine<T> {
         request: TenantRequest,
         effects: &mut Effects<T>,
     ) -> Result<Step, Error> {
-        let command = |kind| {
-            let (now_ms, kind) = (wall.0, Some(kind));
-            Command::Tenants(Change { now_ms, kind })
+        let level = self.state.level;
+        let command = |kind, ts| {
+            let (now_ms, kind, ts) = (wall.0, Some(kind), event_ts(level, wall, ts));
+            Command::Tenants(Change { now_ms, kind, ts })
         };
         self.update_usage(now);
         Ok(match request {
-            TenantRequest::Change(kind) => {
+            TenantRequest::Change(kind, ts) => {
                 check_quotas(&kind)?;
-                Step::Propose(command(kind))
+                Step::Propose(command(kind, ts))
             }
             TenantRequest::Describe => Step::Reply(Reply::Tenants(Box::new(self.describe_tenants()))),
+            TenantRequest::Events { after, has_state } => Step::Reply(Reply::Tenants(Box::new(self.events(after, has_state)))),
             TenantRequest::Full { limit } => {
                 let full = self.usage.full().filter_map(|id| self.state.keyspaces.get(id).ok());
                 let enabled = full.filter(|keyspace| keyspace.state() == KeyspaceState::Enabled);
@@ -37,7 +46,7 @@ impl<T> Machine<T> {
             TenantRequest::Sync(report) => {
                 if report.was_enforced && self.state.tenants.enforcement() == Enforcement::Unset {
                     // PD has lost its data. The cluster stays closed until an admin grants access again.
-                    self.propose(command(Kind::Enforce(Enforcement::On.into())), None, effects);
+                    self.propose(command(Kind::Enforce(Enforcement::On.into()), Ts(0)), None, effects);
                 }
                 let mut revocations = proto::revocation::missing(&self.state.tenants.revocations, &report.lost_revocations);
                 revocations.truncate(proto::revocation::PER_REQUEST_MAX);
@@ -46,7 +55,7 @@ impl<T> Machine<T> {
                         revocations,
                         ..RevokeCertificates::default()
                     };
-                    self.propose(command(Kind::RevokeCertificates(lost)), None, effects);
+                    self.propose(command(Kind::RevokeCertificates(lost), Ts(0)), None, effects);
                 }
                 Step::Reply(Reply::TenantSync(Box::new(self.usage.sync(now, report))))
             }
@@ -54,18 +63,40 @@ impl<T> Machine<T> {
     }
 
     fn describe_tenants(&self) -> DescribeResponse {
-        let keyspaces = if self.state.has_keyspaces() {
-            self.state.keyspaces.tail(0)
+        let mut described = self.current_tenants();
+        described.usage = Vec::from_iter(described.keyspaces.iter().map(|keyspace| self.usage.total(keyspace.id)));
+        described
+    }
+
+    /// Followers ask several times per second, so the cost of an unchanged state does not depend on the number of tenants.
+    fn events(&self, after: Ts, has_state: bool) -> DescribeResponse {
+        if !self.state.level.has(gates::TIMELINE) {
+            return self.current_tenants();
+        }
+        let history = &self.state.tenant_history;
+        let (head_ts, is_unchanged) = (Some(history.head().0), has_state && after == history.head());
+        let rest = if is_unchanged {
+            DescribeResponse::default()
         } else {
-            &[]
+            DescribeResponse {
+                history: Some(history.after(after)),
+                ..self.current_tenants()
+            }
         };
         DescribeResponse {
+            head_ts,
+            is_unchanged,
+            ..rest
+        }
+    }
+
+    /// The server adds what depends on its configuration.
+    fn current_tenants(&self) -> DescribeResponse {
+        let keyspaces = self.state.has_keyspaces().then(|| self.state.keyspaces.tail(0).to_vec());
+        DescribeResponse {
             policy: Some(Policy::clone(&self.state.tenants)),
-            usage: keyspaces.iter().map(|keyspace| self.usage.total(keyspace.id)).collect(),
-            keyspaces: keyspaces.to_vec(),
-            // The server knows its configuration.
-            obstacle: String::new(),
-            requires_grants: false,
+            keyspaces: keyspaces.unwrap_or_default(),
+            ..DescribeResponse::default()
         }
     }
 
@@ -75,6 +106,16 @@ impl<T> Machine<T> {
         self.usage.follow(&state.tenants, state.keyspaces.tail(0), stores);
         let is_serving = |store| state.stores.get(&store).is_some_and(|store| !is_tombstone(store));
         self.usage.retain_stores(now, is_serving);
+    }
+}
+
+/// Returns the timestamp for a command, or zero if the cluster records no events yet. PD's own changes come without a timestamp.
+/// They only follow a rebuild, and get the clock's time.
+fn event_ts(level: ClusterLevel, wall: WallTime, ts: Ts) -> u64 {
+    match ts {
+        _ if !level.has(gates::TIMELINE) => 0,
+        Ts(0) => Ts::compose(wall.0, 1).0,
+        ts => ts.0,
     }
 }
 

@@ -1,9 +1,9 @@
-//! Applies changes of grants, quotas and the states of keyspaces (RFC 18).
+//! Applies changes of grants, quotas and the states of keyspaces (RFC 18), and records each as an event (RFC 48).
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use base::WallTime;
+use base::{Ts, WallTime};
 use bytes::Bytes;
 use prost::Message;
 use proto::etcdserverpb::DeleteRangeRequest;
@@ -15,8 +15,8 @@ use proto::keyspacepb::{KeyspaceMeta, KeyspaceState};
 use proto::metapb::Store;
 
 use super::{State, is_tombstone};
-use crate::Error;
 use crate::request::Reply;
+use crate::{Error, timeline};
 
 /// Every node holds all grants in memory, and receives them after each change.
 const GRANTS_MAX: usize = 16_384;
@@ -29,7 +29,33 @@ const REVOCATIONS_BYTES_MAX: usize = 2 << 20;
 const REVOCATION_BYTES_MAX: usize = 384;
 
 impl State {
+    pub(super) fn create_keyspace(&mut self, request: &CreateKeyspace) -> Result<Reply, Error> {
+        let made = [self.keyspaces.create(request)?];
+        if request.ts > 0 {
+            let undo = timeline::difference((&made, &self.tenants), (&[], &self.tenants));
+            self.tenant_history.push(Ts(request.ts), undo);
+        }
+        Ok(Reply::Keyspaces(made.into()))
+    }
+
     pub(super) fn change_tenants(&mut self, change: &Change) -> Result<Reply, Error> {
+        let ids = match &change.kind {
+            Some(Kind::SetState(set)) => BTreeSet::from([set.keyspace]),
+            Some(Kind::PatchConfig(patch)) => BTreeSet::from([patch.keyspace]),
+            Some(Kind::Adopt(adoption)) => adoption.keyspaces.iter().map(|keyspace| keyspace.id).collect(),
+            _ => BTreeSet::new(),
+        };
+        let named = |state: &State| Vec::from_iter(ids.iter().filter_map(|id| state.keyspaces.get(*id).ok().cloned()));
+        let (keyspaces, policy) = (named(self), self.tenants.clone());
+        let reply = self.apply_change(change)?;
+        if change.ts > 0 {
+            let undo = timeline::difference((&named(self), &self.tenants), (&keyspaces, &policy));
+            self.tenant_history.push(Ts(change.ts), undo);
+        }
+        Ok(reply)
+    }
+
+    fn apply_change(&mut self, change: &Change) -> Result<Reply, Error> {
         let kind = change
             .kind
             .as_ref()
@@ -122,6 +148,7 @@ impl State {
                     id: *id,
                     config: config.clone(),
                     now_seconds,
+                    ..CreateKeyspace::default()
                 };
                 let id = self.keyspaces.create(&request)?.id;
                 created.insert(id);
@@ -161,7 +188,7 @@ impl State {
     fn add_grants(&mut self, policy: &mut Policy, grants: &[Grant]) -> Result<(), Error> {
         for grant in grants {
             self.check_grant(grant)?;
-            match policy.grants.binary_search_by_key(&order(grant), order) {
+            match policy.grants.binary_search_by_key(&timeline::order(grant), timeline::order) {
                 Ok(at) => policy.grants[at] = grant.clone(),
                 Err(at) => policy.grants.insert(at, grant.clone()),
             }
@@ -313,15 +340,6 @@ fn update_keyspace(policy: &mut Policy, keyspace: &KeyspaceMeta, quota: impl FnO
             quota,
         };
         policy.keyspaces.insert(found.unwrap_or_else(|at| at), entry);
-    }
-}
-
-fn order(grant: &Grant) -> (&str, u8, u32, &[u8]) {
-    match &grant.scope {
-        None => (&grant.name, 0, 0, &[]),
-        Some(Scope::Keyspace(id)) => (&grant.name, 1, *id, &[]),
-        Some(Scope::Prefix(prefix)) => (&grant.name, 2, 0, prefix),
-        Some(Scope::EtcdPrefix(prefix)) => (&grant.name, 3, 0, prefix),
     }
 }
 

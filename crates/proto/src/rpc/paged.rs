@@ -34,15 +34,15 @@ pub trait Paged: Message + Default {
     }
 }
 
-/// Takes each message's lists, and after a semicolon the field that has further lists.
+/// Takes each message's lists, and after a semicolon the fields that have further lists.
 macro_rules! paged {
-    ($($message:ty { $($list:ident),+ $(; $inner:ident)? })*) => {$(
+    ($($message:ty { $($list:ident),+ $(; $($inner:ident),+)? })*) => {$(
         impl Paged for $message {
             fn move_items(&mut self, page: &mut Self, room: &mut usize) {
                 $(page.$list = take_items(&mut self.$list, room);)+
-                $(if let Some(inner) = &mut self.$inner {
+                $($(if let Some(inner) = &mut self.$inner {
                     inner.move_items(page.$inner.get_or_insert_default(), room);
-                })?
+                })+)?
             }
         }
     )*};
@@ -54,7 +54,8 @@ paged! {
     ferrite_pd::OperatorsAnswer { operators }
     ferrite_pd::Scheduling { rules, rule_groups, label_rules, store_limits, store_settings }
     ferrite_pd::SchedulingAnswer { rules; scheduling }
-    ferrite_tenant::DescribeResponse { keyspaces, usage; policy }
+    ferrite_tenant::DescribeResponse { keyspaces, usage; policy, history }
+    ferrite_tenant::History { events }
     ferrite_tenant::Policy { grants, keyspaces, revocations }
     ferrite_tenant::SyncResponse { allowances, replaced, edits; policy }
     pdpb::GetAllKeyspacesGcStatesResponse { gc_states, global_gc_barriers }

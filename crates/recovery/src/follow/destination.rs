@@ -1,5 +1,5 @@
 //! [`Destination`]: creates the log that a follower writes, checks that it still exists, and keeps its clock and its
-//! grants current.
+//! timeline current.
 
 use std::cell::{Cell, RefCell};
 
@@ -7,17 +7,20 @@ use backup::directory::Directory;
 use backup::log::{self, Log, Track, clock, newest};
 use backup::ownership::Branch;
 use backup::summary::{BR_INDEX, MANIFEST, STARTED};
-use backup::{Coverage, Error, Location, Result, policy, random_id};
-use base::{ClockMap, Ts, runtime};
+use backup::{Coverage, Error, Location, Result, random_id};
+use base::{ClockMap, MonoTime, Ts, runtime};
 use futures::{StreamExt, TryStreamExt, stream};
-use proto::ferrite_backup::{LogHeader, LogIdentity, LogTenants};
+use proto::ferrite_backup::{LogHeader, LogIdentity};
 use proto::keyspacepb::KeyspaceMeta;
-use tokio::sync::Semaphore;
+use tokio::sync::{Mutex, Semaphore};
 
 use crate::Cluster;
 use crate::follower::PD_TIMEOUT;
 use crate::owner::Owner;
-use crate::tenants::Tenants;
+use crate::tenants::Timeline;
+
+/// The pause after reading a cluster without events is this multiple of the time that the read has taken.
+const READ_PAUSE_FACTOR: u32 = 10;
 
 pub struct Destination<'a> {
     cluster: &'a Cluster,
@@ -32,9 +35,16 @@ pub struct Destination<'a> {
     is_clock_stored: Cell<bool>,
     /// One permit, so that the newest file has the newest jumps.
     clock_writer: Semaphore,
-    /// What PD knew when this follower last wrote it to the log.
-    tenants: RefCell<Option<LogTenants>>,
-    tenants_writer: Semaphore,
+    /// Absent until the log's own has been read.
+    tenants: Mutex<Option<Followed>>,
+}
+
+struct Followed {
+    timeline: Timeline,
+    /// The [`Timeline::changes`] that the log has.
+    stored: u64,
+    /// A cluster without events sends all tenants each time, so it is read less often between two segments.
+    read_after: MonoTime,
 }
 
 impl<'a> Destination<'a> {
@@ -50,8 +60,7 @@ impl<'a> Destination<'a> {
             clock: RefCell::default(),
             is_clock_stored: Cell::new(false),
             clock_writer: Semaphore::new(1),
-            tenants: RefCell::default(),
-            tenants_writer: Semaphore::new(1),
+            tenants: Mutex::default(),
         })
     }
 
@@ -88,7 +97,7 @@ impl<'a> Destination<'a> {
         owner.confirm().await?;
         self.branch.set(owner.branch());
 
-        self.tenants.take();
+        self.tenants.lock().await.take();
         let has_identity = directory.exists(log::IDENTITY).await?;
         match clock::read(directory, owner.term()).await {
             Ok(stored) => {
@@ -150,28 +159,50 @@ impl<'a> Destination<'a> {
         }
     }
 
-    /// Stores the keyspaces, grants and quotas if they have changed, and returns the keyspaces. If PD does not respond, a later
-    /// call does.
+    /// Reads the changes of keyspaces, grants and quotas, unless those up to `ts` are known. Returns the timestamp up to which
+    /// they are known, which is earlier if PD does not respond. The log must confirm no later one.
+    pub async fn read_tenants(&self, ts: Ts) -> Result<Ts> {
+        let mut tenants = self.tenants.lock().await;
+        let followed = match &mut *tenants {
+            Some(followed) => followed,
+            None => tenants.insert(self.load_tenants().await?),
+        };
+        let started = runtime::now();
+        if followed.timeline.read_ts() < ts && (started >= followed.read_after || ts == Ts::MAX) {
+            let _either_way = runtime::timeout(PD_TIMEOUT, followed.timeline.refresh(self.cluster)).await;
+            if !followed.timeline.has_events() {
+                followed.read_after = runtime::now() + (runtime::now().since(started) * READ_PAUSE_FACTOR).min(PD_TIMEOUT);
+            }
+        }
+        Ok(followed.timeline.read_ts())
+    }
+
+    /// Stores the timeline if it has changed. If the cluster records no events, returns the keyspaces for the next segment.
     pub async fn update_tenants(&self) -> Result<Option<Vec<KeyspaceMeta>>> {
-        let _turn = self.tenants_writer.acquire().await;
-        // The timestamp comes first, so that a follower which was paused cannot replace newer grants.
-        let read = async { Ok::<_, Error>((self.cluster.timestamp().await?, Tenants::read(self.cluster).await?)) };
-        let Ok(Ok((now, tenants))) = runtime::timeout(PD_TIMEOUT, read).await else {
+        self.read_tenants(Ts::MAX).await?;
+        let mut tenants = self.tenants.lock().await;
+        let Some(Followed { timeline, stored, .. }) = tenants.as_mut().filter(|followed| followed.timeline.changes() > 0) else {
             return Ok(None);
         };
-        let record = tenants.into_record(&self.header.spans);
-        let is_current = self.tenants.borrow().as_ref() == Some(&record);
-        if !is_current {
+        if *stored != timeline.changes() {
+            // The name has the time before the read, so that a follower which was paused cannot replace newer grants.
             let prefix = self.branch.get().prefix(log::TENANTS);
-            let previous = match newest::read(&self.directory, &prefix).await {
-                Err(error) if error.is_bad_backup() => None,
-                read => read?,
-            };
-            let merged = policy::inherit(record.clone(), previous.unwrap_or_default());
-            newest::write(&self.directory, &prefix, &merged, now).await?;
-            self.tenants.replace(Some(record.clone()));
+            newest::write(&self.directory, &prefix, &timeline.to_record(), timeline.read_ts()).await?;
+            *stored = timeline.changes();
         }
-        Ok(Some(record.keyspaces))
+        Ok((!timeline.has_events()).then(|| timeline.latest().keyspaces.clone()))
+    }
+
+    async fn load_tenants(&self) -> Result<Followed> {
+        let stored = match newest::read(&self.directory, &self.branch.get().prefix(log::TENANTS)).await {
+            Err(error) if error.is_bad_backup() => None,
+            read => read?,
+        };
+        Ok(Followed {
+            timeline: Timeline::of_log(stored.unwrap_or_default(), &self.header.spans),
+            stored: 0,
+            read_after: MonoTime::default(),
+        })
     }
 
     /// Formats a timestamp as a time on the source's clock.

@@ -2,7 +2,8 @@
 //!
 //! A restore must neither leave tenants' keys open to each other, nor bring back a revoked grant:
 //!
-//! - It takes the newest grants in the backup's directory, whichever time it restores. It fails if some may be unreadable.
+//! - It takes the grants of the restored time, without those that a newer record in the backup's directory lacks. It fails if
+//!   such a record may be unreadable.
 //! - A keyspace that it creates gets its grants, its quota and its state in the same step. An existing one keeps its own.
 //! - A cluster that has never had a grant gets all of them, and enforces them, unless that would lock other clients out.
 //! - Every cluster gets the revoked certificates, even if the restore skips the grants.
@@ -11,7 +12,7 @@ use std::collections::{BTreeSet, HashSet};
 
 use backup::directory::Directory;
 use backup::log::{self, newest};
-use backup::ownership::Ownership;
+use backup::ownership::{Branch, Ownership};
 use backup::policy::Record;
 use backup::stored::is_removed;
 use backup::{Error, ReadOptions, Result, catalog, policy};
@@ -23,10 +24,12 @@ use proto::keyspacepb::{KeyspaceMeta, KeyspaceState};
 use proto::revocation;
 
 use super::RestoreOptions;
+use super::replay::Replay;
 use super::source::Source;
 use super::work::Work;
 use crate::Cluster;
 use crate::injected_bugs::{self, Bug};
+use crate::owner::place_of;
 use crate::tenants::{self, Tenants};
 
 /// Keeps a change well below the size limit of a request.
@@ -42,7 +45,7 @@ pub struct Access {
     pub warnings: Vec<String>,
 }
 
-/// The newest grants and quotas that a backup, its neighbors and their log have recorded for their cluster.
+/// The grants and quotas of the restored time, without the access that the cluster is known to have taken away since.
 #[derive(Default)]
 pub struct SavedPolicy {
     policy: Policy,
@@ -93,8 +96,15 @@ impl SavedPolicy {
             match directory.read_message::<LogHeader>(log::HEADER).await {
                 Ok((header, _)) if header.cluster_id == cluster_id => {
                     let read = async {
-                        let prefix = Ownership::read(&parent).await?.branch().prefix(log::TENANTS);
-                        newest::read::<LogTenants>(&directory, &prefix).await
+                        let branch = Ownership::read(&parent).await?.branch();
+                        let logged = newest::read::<LogTenants>(&directory, &branch.prefix(log::TENANTS)).await?;
+                        // A follower that takes bases with grants writes this file before its first segment.
+                        let is_replayed = source.replay.as_ref().map(Replay::log_place) == Some(place_of(&directory.location));
+                        if logged.is_none() && is_replayed && source.policy.is_some() && branch == Branch::default() {
+                            let path = directory.show(&format!("{}*", log::TENANTS));
+                            return Err(Error::Missing { path });
+                        }
+                        Ok(logged)
                     };
                     match read.await {
                         Ok(logged) => records.extend(logged.and_then(|logged| logged.policy).map(|policy| Record {
@@ -115,7 +125,11 @@ impl SavedPolicy {
             return Ok(None);
         };
         policy::update(&mut saved, records);
-        // A newer policy also has the keyspaces that were created later.
+        // A backup of a release that recorded no grants gets the newest ones.
+        if let Some(mut then) = source.policy.clone() {
+            policy::restrict(&mut then, &saved);
+            saved = then;
+        }
         let live = source.metadata.keyspaces.iter().filter(|keyspace| !is_removed(keyspace));
         policy::take_other_keyspaces(&mut saved, &live.map(|keyspace| keyspace.id).collect());
         Ok(Some(SavedPolicy {

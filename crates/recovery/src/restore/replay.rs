@@ -3,22 +3,26 @@
 //! 1. A replacement cuts its range out of the base and out of earlier replacements. Its own files form the first layer.
 //! 2. The latest change of each key forms the second. The stores [sort](super::sort) these.
 
+mod migrate;
+
 use std::collections::BTreeMap;
 
 use backup::catalog::Continuation;
-use backup::log::{self, Interval, Log, clock, intervals};
+use backup::log::{self, Interval, Log, clock, intervals, newest};
 use backup::sort::Filter;
 use backup::stored::is_removed;
-use backup::{Coverage, Error, Location, Report, Result, policy, span};
-use base::{Ts, WallTime};
+use backup::{Coverage, Error, Location, Report, Result, span};
+use base::Ts;
 use bytes::Bytes;
 use prost::Message;
 use proto::ferrite_backup::{LogSegment, Manifest, Replacement, Span};
-use proto::keyspacepb::{KeyspaceMeta, KeyspaceState};
+use proto::ferrite_tenant::Policy;
+use proto::keyspacepb::KeyspaceMeta;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::sort::{Changes, FileList};
 use super::source::{Part, Source};
+use crate::tenants::Timeline;
 use crate::{Cluster, owner};
 
 /// The change files of this many segments are in memory in decoded form.
@@ -69,14 +73,26 @@ pub async fn extend(
         for names in Vec::from_iter(names).chunks(SEGMENTS_AT_ONCE) {
             for mut segment in track.read_all(names.iter().copied()).await? {
                 files.append(&std::mem::take(&mut segment.changes));
-                keep_changed(&mut segment.keyspaces, &mut latest);
+                migrate::keep_changed(&mut segment.keyspaces, &mut latest);
                 read.push(segment);
             }
         }
         segments.push((reach.start, read, files));
     }
-    let read = Vec::from_iter(segments.iter().flat_map(|(_, read, _)| read));
-    source.metadata.keyspaces = restored_keyspaces(&log, ts, &manifest.keyspaces, &read, &keyspaces);
+    let timeline = read_timeline(&log).await?;
+    let mut then = timeline.at(ts);
+    if timeline.knows(ts) {
+        mark_removed(&mut then.keyspaces, &manifest.keyspaces);
+    } else {
+        let read = Vec::from_iter(segments.iter().flat_map(|(_, read, _)| read));
+        then.keyspaces = migrate::restored_keyspaces(&log, ts, &manifest.keyspaces, &read, &keyspaces);
+    }
+    // A base may be newer than a file without events.
+    let is_older = |of_base: &Policy| of_base.version <= then.policy.version;
+    if timeline.knows(ts) || (then.policy.version > 0 && manifest.policy.as_ref().is_none_or(is_older)) {
+        source.policy = Some(then.policy);
+    }
+    source.metadata.keyspaces = then.keyspaces;
     // The log has a gap for as long as they are incomplete.
     source.incomplete.clear();
     let (_, marker) = log.directory.read(log::HEADER).await?;
@@ -95,67 +111,22 @@ pub async fn extend(
     Ok(())
 }
 
-/// A segment lists all keyspaces if one has changed. This drops those that equal their `latest` version.
-fn keep_changed(keyspaces: &mut Vec<KeyspaceMeta>, latest: &mut BTreeMap<u32, KeyspaceMeta>) {
-    keyspaces.retain(|keyspace| latest.get(&keyspace.id) != Some(keyspace));
-    keyspaces.shrink_to_fit();
-    latest.extend(keyspaces.iter().map(|keyspace| (keyspace.id, keyspace.clone())));
+/// Returns the timeline that the log has stored, or an empty one. `restore::access` reports a file that cannot be read.
+async fn read_timeline(log: &Log) -> Result<Timeline> {
+    let stored = match newest::read(&log.directory, &log.ownership.branch().prefix(log::TENANTS)).await {
+        Err(error) if error.is_bad_backup() => None,
+        read => read?,
+    };
+    Ok(Timeline::of_log(stored.unwrap_or_default(), &log.header.spans))
 }
 
-/// Returns the keyspaces at `ts`, from those of the base, of the replayed `segments`, and the latest `known` ones.
-fn restored_keyspaces(
-    log: &Log,
-    ts: Ts,
-    of_base: &[KeyspaceMeta],
-    segments: &[&LogSegment],
-    known: &[KeyspaceMeta],
-) -> Vec<KeyspaceMeta> {
-    let (time, logged) = (log.clock.time_of(ts), segments.iter().flat_map(|segment| &segment.keyspaces));
-    let existing = known.iter().filter(|keyspace| clock::of_seconds(keyspace.created_at) <= time);
-    let versions = of_base.iter().chain(logged).chain(existing);
-    let mut keyspaces = keyspaces_at(time, versions.clone());
-    // Like its grants, whether a keyspace is disabled comes from the newest record, unless it was removed since.
-    for newest in known.iter().filter(|keyspace| keyspace.state() <= KeyspaceState::Disabled) {
-        if let Ok(at) = keyspaces.binary_search_by_key(&newest.id, |keyspace| keyspace.id)
-            && !is_removed(&keyspaces[at])
-            && keyspaces[at].state_changed_at <= newest.state_changed_at
-        {
-            keyspaces[at].state = newest.state;
-        }
-    }
-    // PD records whole seconds. Within the second of a removal, the data shows whether it has happened.
-    for removed in versions.filter(|version| is_removed(version)) {
-        let Ok(at) = keyspaces.binary_search_by_key(&removed.id, |keyspace| keyspace.id) else {
-            continue;
-        };
-        let since = log.clock.ts_at(clock::of_seconds(removed.state_changed_at));
-        let destroys =
-            |found: &Replacement| (since..=ts).contains(&Ts(found.ts)) && policy::has_keyspace(found.span.as_slice(), removed.id);
-        let mut replacements = segments.iter().flat_map(|segment| &segment.replacements);
-        if !is_removed(&keyspaces[at]) && (of_base.contains(removed) || replacements.any(destroys)) {
+/// A base lacks the keys of a keyspace that was removed while it was taken, so that removal counts from its snapshot on.
+fn mark_removed(keyspaces: &mut [KeyspaceMeta], of_base: &[KeyspaceMeta]) {
+    for removed in of_base.iter().filter(|keyspace| is_removed(keyspace)) {
+        if let Ok(at) = keyspaces.binary_search_by_key(&removed.id, |keyspace| keyspace.id) {
             keyspaces[at].clone_from(removed);
         }
     }
-    keyspaces
-}
-
-/// Returns the keyspaces as they were at `time`, from their recorded `versions`, oldest first.
-///
-/// A segment has the keyspaces of the moment when it was written. That is later than its changes, by hours if the follower was
-/// catching up, so a version may show a deletion that had not happened yet.
-fn keyspaces_at<'a>(time: WallTime, versions: impl Iterator<Item = &'a KeyspaceMeta>) -> Vec<KeyspaceMeta> {
-    let (seconds, mut keyspaces) = (time.seconds() as i64, BTreeMap::<u32, KeyspaceMeta>::new());
-    for version in versions {
-        let known = keyspaces.entry(version.id).or_insert_with(|| KeyspaceMeta {
-            state: KeyspaceState::Enabled.into(),
-            state_changed_at: version.created_at,
-            ..version.clone()
-        });
-        if (known.state_changed_at..seconds).contains(&version.state_changed_at) {
-            known.clone_from(version);
-        }
-    }
-    keyspaces.into_values().collect()
 }
 
 impl Replay {
@@ -316,41 +287,6 @@ mod tests {
             family: 0,
             start: start.into(),
             end: end.into(),
-        }
-    }
-
-    #[test]
-    fn a_keyspace_has_its_state_of_the_restored_time() {
-        use KeyspaceState::{Disabled, Enabled, Tombstone};
-        let versions = [(1, Enabled, 0), (1, Disabled, 10), (1, Tombstone, 20), (2, Tombstone, 20)];
-        let versions = versions.map(|(id, state, state_changed_at)| KeyspaceMeta {
-            id,
-            state: state.into(),
-            state_changed_at,
-            ..KeyspaceMeta::default()
-        });
-        for (seconds, expected) in [(10, [Enabled; 2]), (11, [Disabled, Enabled]), (21, [Tombstone; 2])] {
-            let keyspaces = keyspaces_at(WallTime(seconds * 1000), versions.iter());
-            assert_eq!(
-                Vec::from_iter(keyspaces.iter().map(KeyspaceMeta::state)),
-                expected,
-                "{seconds}"
-            );
-        }
-    }
-
-    #[test]
-    fn only_the_changes_of_keyspaces_stay_in_memory() {
-        let keyspace = |(id, state)| KeyspaceMeta {
-            id,
-            state,
-            ..KeyspaceMeta::default()
-        };
-        let mut latest = BTreeMap::new();
-        for (state, expected) in [(0, vec![1, 2]), (0, vec![]), (1, vec![2]), (0, vec![2])] {
-            let mut listed = Vec::from([(1, 0), (2, state)].map(keyspace));
-            keep_changed(&mut listed, &mut latest);
-            assert_eq!(Vec::from_iter(listed.iter().map(|kept| kept.id)), expected);
         }
     }
 

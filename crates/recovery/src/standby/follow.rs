@@ -96,8 +96,9 @@ struct Group<'a> {
     connections: &'a Connections,
     stop: &'a Stop,
     notify: Notify<'a>,
-    /// The target has the source's tenants as they were at this timestamp, or later. Zero before their first copy.
+    /// The target has lost all access that the source had taken away by this timestamp. Zero before the first copy of the tenants.
     tenants_ts: Cell<Ts>,
+    tenants: tenants::Shared,
     /// The job of the last route is stored. A promotion before that would miss its keys.
     have_all_begun: Cell<bool>,
     /// The number of routes that are being followed.
@@ -171,6 +172,7 @@ impl Follower<'_> {
             stop,
             notify,
             tenants_ts: Cell::default(),
+            tenants: tenants::Shared::default(),
             have_all_begun: Cell::new(false),
             following: tokio::sync::watch::Sender::new(routes.len()),
             crew,
@@ -482,6 +484,12 @@ impl Session<'_> {
         let mut state = self.state.borrow_mut();
         change(&mut state);
         set_state(self.lease, &state);
+        if let Some(due) = &state.due {
+            self.lease.set_recoverable_ts(Ts(due.previous_ts.min(state.source_ts)));
+        }
+        if !self.group.is_first(self.route) {
+            self.group.tenants.on_raw_state(&state);
+        }
     }
 }
 

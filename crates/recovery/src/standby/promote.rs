@@ -1,7 +1,8 @@
 //! [`Promotion`]: returns a standby to its recovery point, and ends its job. It does not need the source.
 //!
-//! It takes the fence over, undoes the changes after the point, records the promotion as a break, and lifts the fence. The break
-//! makes the point unreadable, so a repetition that finds it skips the undo. Applications may have written by then.
+//! It takes the fence over, undoes the changes after the point, completes the point's keyspaces and grants, records the promotion
+//! as a break, and lifts the fence. The break makes the point unreadable, so a repetition that finds it skips the undo.
+//! Applications may have written by then.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -11,19 +12,17 @@ use base::log::chain;
 use base::{Ts, runtime};
 use client::KeyRange;
 use futures::future::join_all;
-use futures::{StreamExt, TryStreamExt, stream};
 use pd::role::Role;
 use prost::Message;
 use proto::ferrite_backup::{Family, Span, StandbyCheckpoint};
-use proto::ferrite_tenant::SetState;
-use proto::ferrite_tenant::change::Kind;
+use proto::ferrite_tenant::Edit;
 use proto::jobs::{PROMOTE, STANDBY};
 use proto::keyspacepb::KeyspaceState;
 
 use super::{Standby, begun_jobs, fence, safe_point_name, source_probe, switchover_job, target_hold, undo, unlisted};
 use crate::breaks::{self, Break, Cause, History};
 use crate::lease::Lease;
-use crate::migrate::checked_ts;
+use crate::migrate::{self, checked_ts};
 use crate::schedules::Link;
 use crate::tenants::{self, Tenants};
 use crate::transfer::damage::find_damage;
@@ -35,7 +34,8 @@ use crate::{Cluster, Site, raise_tso};
 const LATE_WRITES_GRACE: Duration = Duration::from_secs(3);
 /// The lower limit of the site's deadline for the preview's count. The locks of a killed follower must expire first.
 const COUNT_TIMEOUT_MIN: Duration = Duration::from_secs(30);
-const REMOVALS_AT_ONCE: usize = 32;
+/// A smaller lead of the source's TSO is the error of its measurement, and has passed before a promotion ends.
+const TSO_LEAD_MIN_MS: u64 = 500;
 
 /// Promotes standbys. A repetition completes an interrupted run.
 pub struct Promotion<'a> {
@@ -214,7 +214,7 @@ async fn promote_with_lease(
     let mut state = latest_checkpoint(&predecessors, span).unwrap_or_default();
     let history = check_point(cluster, span, &state).await?;
     // Applications may have stored the source's timestamps. This comes first, because it requires the admin role.
-    raise_tso(cluster, state.applied_ts).await?;
+    raise_tso(cluster, last_source_ts(cluster, &mut state).await?.0).await?;
     // This replaces the follower's record, so that it cannot resume, while this command can be repeated.
     lease.set_checkpoint(state.encode_to_vec().into());
     lease.set_snapshot_ts(Ts(state.source_ts));
@@ -232,6 +232,8 @@ async fn promote_with_lease(
         if was_killed && history.fences.is_empty() && !target.is_txn() {
             runtime::sleep(LATE_WRITES_GRACE).await;
         }
+        let due = state.due.take().and_then(|due| due.edit).unwrap_or_default();
+        Box::pin(tenants::enact(cluster, &due, async || lease.check().await)).await?;
         let owner = fence::new_owner(cluster, lease).await?;
         breaks::record(cluster, spans, Cause::Promotion, owner).await?;
         // The keys have the same values at this time, at which a comparison can still read them.
@@ -240,21 +242,33 @@ async fn promote_with_lease(
         lease.save().await?;
     }
     breaks::unfence(cluster, spans, fence::new_owner(cluster, lease).await?).await?;
-    remove_keyspaces(cluster, &state.removed_keyspaces).await?;
+    Box::pin(remove_keyspaces(cluster, &state, lease)).await?;
     Ok((state, undone))
 }
 
-/// Removes those of the source's removed keyspaces that the follower has archived. `ids` ascend.
-async fn remove_keyspaces(cluster: &Cluster, ids: &[u32]) -> backup::Result<()> {
-    let mut keyspaces = Tenants::read(cluster).await?.keyspaces;
-    keyspaces.retain(|keyspace| keyspace.state() == KeyspaceState::Archived && ids.binary_search(&keyspace.id).is_ok());
-    let removals = stream::iter(keyspaces).map(async |archived| {
-        let (keyspace, state) = (archived.id, KeyspaceState::Tombstone.into());
-        tenants::change(cluster, Kind::SetState(SetState { keyspace, state }))
-            .await
-            .map(drop)
-    });
-    removals.buffer_unordered(REMOVALS_AT_ONCE).try_collect().await
+/// Returns a timestamp above all that the source can have issued by now, such as the fencing tokens of its locks.
+async fn last_source_ts(cluster: &Cluster, state: &mut StandbyCheckpoint) -> Result<Ts> {
+    // A repetition must not add the lead again.
+    let (lead_ms, applied) = (std::mem::take(&mut state.tso_lead_ms), Ts(state.applied_ts));
+    if lead_ms < TSO_LEAD_MIN_MS {
+        return Ok(applied);
+    }
+    Ok(applied.max(Ts::compose(cluster.timestamp().await?.physical_ms() + lead_ms, 0)))
+}
+
+/// Removes the keyspaces that the source had removed by the recovery point.
+async fn remove_keyspaces(cluster: &Cluster, state: &StandbyCheckpoint, lease: &Lease<'_>) -> backup::Result<()> {
+    let mut edit = Edit {
+        keyspaces: Tenants::read(cluster).await?.keyspaces,
+        ..Edit::default()
+    };
+    let is_removed = |id| state.removed_keyspaces.binary_search(&id).is_ok();
+    edit.keyspaces
+        .retain(|keyspace| is_removed(keyspace.id) && migrate::has_passed_removal(state, keyspace));
+    edit.keyspaces
+        .iter_mut()
+        .for_each(|keyspace| keyspace.set_state(KeyspaceState::Tombstone));
+    tenants::enact(cluster, &edit, async || lease.check().await).await
 }
 
 /// Fails unless the standby can be promoted. Returns the history of its keys.

@@ -19,11 +19,13 @@ pub struct Record {
     pub expires_at: Expiry,
 }
 
+/// A lease loses its holder, who may have lost the lock by the time that the copy is used.
 impl From<ExactEntry> for Record {
     fn from(exact: ExactEntry) -> Record {
+        let (expires_at, value) = (exact.expires_at_ms.map_or(Expiry::NEVER, Expiry::from_ms), exact.entry.value);
         Record {
-            expires_at: exact.expires_at_ms.map_or(Expiry::NEVER, Expiry::from_ms),
-            ..Record::new(exact.entry.key, exact.entry.value)
+            expires_at,
+            ..Record::new(exact.entry.key, base::lease::disown(&value, expires_at).unwrap_or(value))
         }
     }
 }

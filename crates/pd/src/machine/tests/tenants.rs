@@ -41,7 +41,7 @@ fn cluster(store: Store) -> Bench {
 
 fn change(bench: &mut Bench, kind: Kind) -> Result<(), String> {
     let before = bench.machine.state().tenants.clone();
-    let outcome = bench.ask(Request::Tenants(TenantRequest::Change(kind)));
+    let outcome = bench.ask(Request::Tenants(TenantRequest::Change(kind, Ts(0))));
     assert!(outcome.is_ok() || bench.machine.state().tenants == before);
     outcome.map(drop).map_err(|error| error.to_string())
 }
@@ -95,6 +95,7 @@ fn an_adoption_is_atomic_and_never_repeats_a_grant() {
         Command::Tenants(Change {
             now_ms: 1,
             kind: Some(kind),
+            ts: 1,
         })
     };
     let adopt = |id: u32, name: &str| {
@@ -358,4 +359,42 @@ fn a_keyspace_ages_by_its_own_life_time() {
     bench.must_ask(barrier(None, "br", later, 9999));
     bench.run_for(400);
     assert_eq!(ages(&mut bench), [later, later, now]);
+}
+
+#[test]
+fn changes_are_recorded_as_events_once_the_upgrade_is_finished() {
+    let events = |bench: &mut Bench, after, has_state| match bench.must_ask(Request::Tenants(TenantRequest::Events {
+        after: Ts(after),
+        has_state,
+    })) {
+        Reply::Tenants(described) => *described,
+        other => panic!("unexpected {other:?}"),
+    };
+    let mut bench = cluster(current_store(1, "v2"));
+    change(&mut bench, set_state(SHOP, Disabled)).unwrap();
+    assert_eq!(bench.machine.state().to_record().tenant_history, None);
+    let before = events(&mut bench, 0, true);
+    assert_eq!((before.head_ts, before.keyspaces.len()), (None, 2));
+
+    let (level, members) = (base::ClusterLevel::NEWEST, [options().member].into());
+    bench.must_ask(Request::RaiseClusterLevel { level, members });
+    let changes = [grant_shop(), set_state(SHOP, Archived), set_state(SHOP, Tombstone)];
+    for (ts, kind) in [10, 20, 30].into_iter().zip(changes) {
+        bench.must_ask(Request::Tenants(TenantRequest::Change(kind, Ts(ts))));
+    }
+    assert!(change(&mut bench, set_state(SHOP, Enabled)).is_err());
+    bench.snapshot();
+    bench.crash(0);
+    let unchanged = events(&mut bench, 30, true);
+    assert!(unchanged.is_unchanged && unchanged.policy.is_none());
+    for (after, state, grants) in [(0, Disabled, 0), (10, Disabled, 1), (20, Archived, 1), (30, Tombstone, 0)] {
+        let described = events(&mut bench, after, false);
+        let (mut keyspaces, mut policy) = (described.keyspaces, described.policy.unwrap());
+        let later = described.history.unwrap().events;
+        crate::timeline::apply(&mut keyspaces, &mut policy, later.iter().rev().flat_map(|event| &event.undo));
+        assert_eq!(
+            (described.head_ts, keyspaces[1].state(), policy.grants.len()),
+            (Some(30), state, grants)
+        );
+    }
 }

@@ -6,12 +6,13 @@
 use std::time::Duration;
 
 use base::expiry::Expiry;
-use base::{Ts, runtime};
+use base::{Ts, lease, runtime};
 use client::{Break, Change, ChangeDetails, ChangeKind, KeyRange, Watch};
 use futures::{FutureExt, StreamExt};
 
 use super::backlog::{Backlog, Event};
 use super::host::Host;
+use super::tenants::Destructions;
 use crate::breaks::Cause;
 use crate::follower::PROGRESS_INTERVAL;
 use crate::standby::writes::Writes;
@@ -48,6 +49,7 @@ pub(super) struct Applier<'a, H> {
     /// The keys to copy at the end of this round, and whether a break other than a restore is among the reasons.
     stale: KeySet,
     is_recovered: bool,
+    destructions: Destructions,
 }
 
 impl<'a, H: Host> Applier<'a, H> {
@@ -63,6 +65,7 @@ impl<'a, H: Host> Applier<'a, H> {
             restoring: KeySet::default(),
             stale: KeySet::default(),
             is_recovered: false,
+            destructions: Destructions::default(),
         })
     }
 
@@ -118,7 +121,7 @@ impl<'a, H: Host> Applier<'a, H> {
         if change.kind == ChangeKind::Put && ttl != Some(Duration::ZERO) {
             let record = Record {
                 key,
-                value,
+                value: lease::disown(&value, expires_at).unwrap_or(value),
                 ttl,
                 expires_at,
             };
@@ -137,6 +140,9 @@ impl<'a, H: Host> Applier<'a, H> {
         }
         if change.kind == ChangeKind::DeleteRange {
             self.disruptions += 1;
+            if self.destructions.has(host.route(), &change).await? {
+                return Ok(());
+            }
         }
         for range in self.restoring.outside(KeyRange::new(&change.key, &change.end_key)) {
             if change.kind == ChangeKind::DeleteRange {

@@ -9,17 +9,23 @@
 use std::time::Duration;
 
 use base::{MonoTime, Ts, runtime};
+use proto::ferrite_backup::StandbyCheckpoint;
 
 use super::apply::{Applied, Applier};
 use super::host::Host;
 use super::rounds::Rounds;
+use super::tenants::{Moment, Point};
 use super::{CopyPlan, Session};
 use crate::follower::{PROGRESS_INTERVAL, Pending};
 use crate::standby::source_clock::SourceClock;
+use crate::transfer::origin::Survey;
+use crate::transfer::standby_job::{checkpoint_of, is_standby};
 use crate::transfer::{Error, Notice, Result};
 
 /// A standby that is following stores a new recovery point every two seconds.
 const STALLED_AFTER: Duration = Duration::from_secs(6);
+/// Two timestamps that took longer to arrive do not show how far one TSO is ahead of the other.
+const LEAD_ERROR_MAX: Duration = Duration::from_millis(500);
 
 /// Who writes the changes.
 pub(super) enum Writer<'a> {
@@ -33,14 +39,18 @@ struct Replay<'a> {
     /// The result of the latest round.
     applied: Applied,
     clock: SourceClock<'a>,
-    /// Timestamps of the source and of the target, and the keyspaces that are incomplete there.
-    pending: Pending<(Ts, Ts, Vec<u32>)>,
+    /// Timestamps of the source and of the target, the keyspaces that are incomplete there, and the moment of their tenants.
+    pending: Pending<(Ts, Ts, Vec<u32>, Moment)>,
+    /// Of the latest round.
+    moment: Moment,
     /// The source has no later writes, because it was fenced for a switchover.
     final_ts: Option<Ts>,
     /// No earlier state of the source can be a recovery point, usually because the target has later changes.
     earliest: Ts,
     /// The source's own recovery point, and when it was first seen.
     source_point: (Ts, MonoTime),
+    /// The first point that was offered.
+    first_ts: Option<Ts>,
     is_announced: bool,
 }
 
@@ -55,13 +65,16 @@ pub(super) async fn run<'a>(session: &'a Session<'a>, writer: Writer<'a>, copied
         earliest: session.earliest_after(whole_copy.map(|plan| plan.snapshot)).await?,
         clock: SourceClock::new(session.route.from.pd()).await?,
         pending: Pending::default(),
+        moment: Moment::new(Ts(0), None, None),
         final_ts: None,
         source_point: (Ts(0), runtime::now()),
+        first_ts: None,
         is_announced: false,
     };
     while !session.stop.is_reached(session.source_ts()) {
         let source_point = replay.round().await?;
         session.lease.set_retrying(None);
+        replay.maybe_announce().await?;
         if replay.final_ts.is_some_and(|ts| ts <= session.source_ts()) {
             session.notify(Notice::SwitchedOver);
             break;
@@ -73,7 +86,8 @@ pub(super) async fn run<'a>(session: &'a Session<'a>, writer: Writer<'a>, copied
             break;
         }
     }
-    Ok(())
+    session.wait_for_tenants().await;
+    replay.maybe_announce().await
 }
 
 impl Writer<'_> {
@@ -119,13 +133,25 @@ impl Replay<'_> {
         let position = applied.position;
         session.update(|state| state.applied_ts = position.0);
         if let Some(point) = self.pending.confirm(position.min(session.point_limit())) {
-            self.publish(point).await?;
+            self.offer(point).await;
         }
-        let ts = source_point.unwrap_or(position);
+        session.empty_removed_keyspaces().await?;
+        let (ts, upstream) = (
+            source_point.unwrap_or(position),
+            source_point.and_then(|ts| state_at(&survey, ts)),
+        );
+        let upstream_lead_ms = upstream.as_ref().map_or(0, |state| state.tso_lead_ms);
+        self.moment = Moment::new(ts, upstream, Some(&self.moment));
         let is_exact = (self.earliest..=position).contains(&ts) && !applied.is_restoring && survey.check_since(ts).is_ok();
         let (from, to) = (session.route.from.pd(), session.route.to.pd());
+        let asked = runtime::now();
         if is_exact && let Ok((read_ts, target_ts)) = futures::try_join!(from.timestamp(), to.timestamp()) {
-            self.pending.push((ts, target_ts, survey.incomplete_keyspaces(ts)), read_ts);
+            let point = (ts, target_ts, survey.incomplete_keyspaces(ts), self.moment.clone());
+            self.pending.push(point, read_ts);
+            let lead_ms = (read_ts.physical_ms() + upstream_lead_ms).saturating_sub(target_ts.physical_ms());
+            if runtime::now().since(asked) <= LEAD_ERROR_MAX {
+                session.update(|state| state.tso_lead_ms = lead_ms);
+            }
         }
         Ok(source_point)
     }
@@ -151,24 +177,40 @@ impl Replay<'_> {
                 return Ok(false);
             }
             let target_ts = session.route.to.pd().timestamp().await?;
-            self.publish((ts, target_ts, Vec::new())).await?;
+            self.offer((ts, target_ts, Vec::new(), self.moment.clone())).await;
         }
-        Ok(true)
+        Ok(session.source_ts() >= ts)
     }
 
-    async fn publish(&mut self, (source_ts, target_ts, incomplete): (Ts, Ts, Vec<u32>)) -> Result<()> {
-        let time = self.clock.time_of(source_ts).await;
-        let target_ts = if self.session.route.to.is_txn() { target_ts } else { Ts(0) };
-        self.session.update(|state| {
-            (state.source_ts, state.source_time_ms, state.target_ts) = (source_ts.0, time.0, target_ts.0);
-            state.incomplete_keyspaces = incomplete;
+    async fn offer(&mut self, (source_ts, target_ts, incomplete, moment): (Ts, Ts, Vec<u32>, Moment)) {
+        let source_time = self.clock.time_of(source_ts).await;
+        self.first_ts.get_or_insert(source_ts);
+        self.session.offer(Point {
+            source_ts,
+            source_time,
+            target_ts: if self.session.route.to.is_txn() { target_ts } else { Ts(0) },
+            incomplete,
+            moment,
         });
-        if !std::mem::replace(&mut self.is_announced, true) {
-            self.session.lease.save().await?;
-            if self.session.group.is_first(self.session.route) {
-                self.session.notify(Notice::Following);
+    }
+
+    async fn maybe_announce(&mut self) -> Result<()> {
+        let session = self.session;
+        if self.first_ts.is_some_and(|ts| ts <= session.source_ts()) && !std::mem::replace(&mut self.is_announced, true) {
+            session.wait_for_tenants().await;
+            session.lease.save().await?;
+            if session.group.is_first(session.route) {
+                session.notify(Notice::Following);
             }
         }
         Ok(())
     }
+}
+
+/// Returns the state of the source's standby whose recovery point is `ts`.
+fn state_at(survey: &Survey, ts: Ts) -> Option<StandbyCheckpoint> {
+    let standbys = survey.begun.iter().filter(|job| is_standby(job)).map(checkpoint_of);
+    standbys
+        .filter(|state| state.target_ts == ts.0)
+        .max_by_key(|state| state.tenants_ts)
 }

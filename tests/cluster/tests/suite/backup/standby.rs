@@ -3,6 +3,8 @@
 mod chains;
 mod fences;
 mod history;
+mod locks;
+mod timeline;
 
 use client::KeyRange;
 use proto::ferrite_backup::{Family, Span};

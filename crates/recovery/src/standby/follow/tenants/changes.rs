@@ -1,27 +1,20 @@
-//! Computes the changes that make the target's keyspaces, grants and quotas match the source's. It is pure.
+//! Computes the keyspaces, grants and quotas that the target should have. It is pure.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
-use proto::ferrite_tenant::change::Kind;
 use proto::ferrite_tenant::grant::Scope;
-use proto::ferrite_tenant::{Grant, GrantList, PatchConfig, Policy, Quota, SetQuota};
+use proto::ferrite_tenant::{Edit, Grant, Policy};
 use proto::keyspacepb::KeyspaceMeta;
-use proto::keyspacepb::KeyspaceState::{self, Archived, Enabled};
+use proto::keyspacepb::KeyspaceState::{Archived, Enabled};
 
+use crate::tenants::Tenants;
 use crate::transfer::{Error, Result, Unready};
 
-/// PD accepts this many in one change.
-const GRANTS_PER_CHANGE: usize = 256;
-
-/// Returns the keyspaces to create. Keys contain their keyspace's id, so names and ids must agree. Both lists ascend by id.
-pub fn missing_keyspaces<'a>(source: &'a [KeyspaceMeta], target: &[KeyspaceMeta]) -> Result<Vec<&'a KeyspaceMeta>> {
-    let (by_name, mut missing) = (
-        BTreeMap::from_iter(target.iter().map(|keyspace| (&keyspace.name, keyspace))),
-        Vec::new(),
-    );
-    for own in source {
-        let Some(other) = find(target, own.id).or(by_name.get(&own.name).copied()) else {
-            missing.push(own);
+/// Fails if the target cannot take the source's keyspaces. Keys contain their keyspace's id, so names and ids must agree.
+pub fn check_keyspaces(source: &Tenants, target: &Tenants) -> Result<()> {
+    let by_name = BTreeMap::from_iter(target.keyspaces.iter().map(|keyspace| (&keyspace.name, keyspace)));
+    for own in &source.keyspaces {
+        let Some(other) = target.keyspace(own.id).or(by_name.get(&own.name).copied()) else {
             continue;
         };
         if (other.id, &other.name) != (own.id, &own.name) || (other.state() >= Archived && other.state() > own.state()) {
@@ -38,67 +31,53 @@ pub fn missing_keyspaces<'a>(source: &'a [KeyspaceMeta], target: &[KeyspaceMeta]
             ))));
         }
     }
-    Ok(missing)
+    Ok(())
 }
 
-/// Returns the ids of the keyspaces that must be set to `state` on their way to the source's state.
-pub fn passing_through(state: KeyspaceState, source: &[KeyspaceMeta], target: &[KeyspaceMeta]) -> Vec<u32> {
-    let passes = |own: &&KeyspaceMeta| {
-        let (current, wanted) = (find(target, own.id).map_or(Enabled, KeyspaceMeta::state), own.state());
-        (current < state && state <= wanted) || (wanted == state && state < current)
-    };
-    source.iter().filter(passes).map(|own| own.id).collect()
-}
-
-pub fn of_configs(source: &[KeyspaceMeta], target: &[KeyspaceMeta]) -> Vec<Kind> {
-    let patch = |own: &KeyspaceMeta| {
-        let other = find(target, own.id).filter(|other| other.config != own.config && other.state() < Archived)?;
-        Some(Kind::PatchConfig(PatchConfig {
-            keyspace: own.id,
-            puts: own.config.clone(),
-            deletes: other.config.keys().cloned().collect(),
-        }))
-    };
-    source.iter().filter_map(patch).collect()
-}
-
-/// Returns changes, in any order, after which `current` has all of `wanted`, and nothing else of `carried`.
-pub fn of_policy(wanted: &Policy, carried: &Policy, current: &Policy) -> Vec<Kind> {
-    let (stale, existing) = (
-        &subjects(carried) - &subjects(wanted),
-        HashSet::<_>::from_iter(&current.grants),
-    );
-    let revoked = current.grants.iter().filter(|grant| stale.contains(&subject(grant)));
-    let granted = wanted.grants.iter().filter(|grant| !existing.contains(grant));
-    let mut changes = Vec::from_iter(lists(revoked).into_iter().map(Kind::Revoke));
-    changes.extend(lists(granted).into_iter().map(Kind::Grant));
-    let [wanted, carried, current] = [wanted, carried, current].map(quotas);
-    for &keyspace in BTreeSet::from_iter(wanted.keys().chain(carried.keys())) {
-        if wanted.get(&keyspace) != current.get(&keyspace) {
-            let quota = wanted.get(&keyspace).copied().unwrap_or_default();
-            changes.push(Kind::SetQuota(SetQuota {
-                keyspace,
-                space_bytes: Some(quota.space_bytes),
-                requests_per_second: Some(quota.requests_per_second),
-                gc_life_time_ms: Some(quota.gc_life_time_ms),
-                priority: Some(quota.priority),
-            }));
+/// Returns the target's keyspaces with the states of the source's at a `point`, and with all that have `begun`.
+///
+/// A removal would destroy history that the recovery point needs, so a removed keyspace is only archived.
+pub fn keyspaces(point: &[KeyspaceMeta], begun: &[KeyspaceMeta], target: &[KeyspaceMeta]) -> Vec<KeyspaceMeta> {
+    let mut all = BTreeMap::from_iter(target.iter().map(|keyspace| (keyspace.id, keyspace.clone())));
+    for own in point.iter().chain(begun) {
+        all.entry(own.id).or_insert_with(|| KeyspaceMeta {
+            id: own.id,
+            name: own.name.clone(),
+            config: own.config.clone(),
+            ..KeyspaceMeta::default()
+        });
+    }
+    for own in point {
+        if let Some(copy) = all.get_mut(&own.id).filter(|copy| copy.state() < Archived) {
+            copy.set_state(own.state().min(Archived));
+            copy.config.clone_from(&own.config);
         }
     }
-    changes
+    all.into_values().collect()
 }
 
-/// Adds the entries of `wanted` to `carried`.
-pub fn extend(carried: &mut Policy, wanted: &Policy) {
-    let (granted, limited) = (subjects(wanted), quotas(wanted));
-    carried.grants.retain(|grant| !granted.contains(&subject(grant)));
-    carried.grants.extend_from_slice(&wanted.grants);
-    carried.keyspaces.retain(|keyspace| !limited.contains_key(&keyspace.id));
-    carried.keyspaces.extend_from_slice(&wanted.keyspaces);
+/// Returns the part of `edit` that disables or archives keyspaces, and leaves in it only their creation.
+pub fn take_closings(edit: &mut Edit, target: &Tenants) -> Edit {
+    let mut closings = Edit::default();
+    for keyspace in &mut edit.keyspaces {
+        let current = target.keyspace(keyspace.id).map_or(Enabled, KeyspaceMeta::state);
+        if keyspace.state() > current {
+            closings.keyspaces.push(keyspace.clone());
+            keyspace.set_state(current);
+        }
+    }
+    closings
 }
 
-fn find(keyspaces: &[KeyspaceMeta], id: u32) -> Option<&KeyspaceMeta> {
-    keyspaces.get(keyspaces.binary_search_by_key(&id, |keyspace| keyspace.id).ok()?)
+/// Gives `policy` the grants and quotas of `wanted`, and no others of `carried`.
+pub fn replace(policy: &mut Policy, carried: &Policy, wanted: &Policy) {
+    let both = [carried, wanted];
+    let granted = HashSet::<_>::from_iter(both.iter().flat_map(|other| &other.grants).map(subject));
+    let limited = BTreeSet::from_iter(both.iter().flat_map(|other| &other.keyspaces).map(|keyspace| keyspace.id));
+    policy.grants.retain(|grant| !granted.contains(&subject(grant)));
+    policy.grants.extend_from_slice(&wanted.grants);
+    policy.keyspaces.retain(|keyspace| !limited.contains(&keyspace.id));
+    policy.keyspaces.extend_from_slice(&wanted.keyspaces);
 }
 
 /// A policy has at most one grant for each of these.
@@ -106,75 +85,61 @@ fn subject(grant: &Grant) -> (&str, Option<&Scope>) {
     (&grant.name, grant.scope.as_ref())
 }
 
-fn subjects(policy: &Policy) -> HashSet<(&str, Option<&Scope>)> {
-    policy.grants.iter().map(subject).collect()
-}
-
-fn quotas(policy: &Policy) -> BTreeMap<u32, Quota> {
-    policy
-        .keyspaces
-        .iter()
-        .filter_map(|limited| Some((limited.id, limited.quota?)))
-        .collect()
-}
-
-fn lists<'a>(grants: impl Iterator<Item = &'a Grant>) -> Vec<GrantList> {
-    let grants = Vec::from_iter(grants.cloned());
-    grants
-        .chunks(GRANTS_PER_CHANGE)
-        .map(|chunk| GrantList { grants: chunk.to_vec() })
-        .collect()
-}
-
 #[cfg(test)]
 mod tests {
-    use KeyspaceState::{Disabled, Tombstone};
+    use proto::keyspacepb::KeyspaceState::{self, Disabled, Tombstone};
 
     use super::*;
 
-    fn keyspace((id, name, state): (u32, &str, KeyspaceState)) -> KeyspaceMeta {
-        KeyspaceMeta {
+    fn tenants(keyspaces: &[(u32, &str, KeyspaceState)]) -> Tenants {
+        let keyspace = |&(id, name, state): &(u32, &str, KeyspaceState)| KeyspaceMeta {
             id,
             name: name.to_owned(),
             state: state.into(),
             ..KeyspaceMeta::default()
-        }
+        };
+        Tenants::new(keyspaces.iter().map(keyspace).collect(), Policy::default())
     }
 
     #[test]
     fn the_target_loses_only_the_grants_that_came_from_the_source() {
-        let grants = |names: &str| {
-            Vec::from_iter(names.split(' ').map(|name| Grant {
+        let policy = |names: &str| Policy {
+            grants: Vec::from_iter(names.split(' ').map(|name| Grant {
                 name: name.to_owned(),
                 ..Grant::default()
-            }))
-        };
-        let [wanted, carried, current] = ["kept new", "kept revoked unsent", "kept own revoked"].map(|names| Policy {
-            grants: grants(names),
+            })),
             ..Policy::default()
-        });
-        let [revoked, new] = ["revoked", "new"].map(|names| GrantList { grants: grants(names) });
-        assert_eq!(
-            of_policy(&wanted, &carried, &current),
-            [Kind::Revoke(revoked), Kind::Grant(new)]
-        );
+        };
+        let [wanted, carried, mut current] = ["kept new", "kept revoked unsent", "kept own revoked"].map(policy);
+        replace(&mut current, &carried, &wanted);
+        assert_eq!(current, policy("own kept new"));
     }
 
     #[test]
     fn keyspaces_follow_the_source_unless_they_conflict() {
-        let source = [
+        let source = tenants(&[
             (1, "a", Enabled),
             (2, "b", Tombstone),
             (3, "c", Tombstone),
             (4, "d", Disabled),
-        ]
-        .map(keyspace);
-        let target = [(1, "a", Disabled), (2, "b", Enabled), (3, "c", Tombstone)].map(keyspace);
-        assert_eq!(missing_keyspaces(&source, &target).unwrap(), [&source[3]]);
-        let steps = [Enabled, Disabled, Archived].map(|state| passing_through(state, &source, &target));
-        assert_eq!(steps, [vec![1], vec![2, 4], vec![2]]);
+        ]);
+        let target = tenants(&[(1, "a", Disabled), (2, "b", Enabled), (3, "c", Tombstone)]);
+        check_keyspaces(&source, &target).unwrap();
         for other in [(1, "z", Enabled), (9, "a", Enabled), (1, "a", Archived)] {
-            assert!(missing_keyspaces(&source, &[keyspace(other)]).is_err(), "{other:?}");
+            assert!(check_keyspaces(&source, &tenants(&[other])).is_err(), "{other:?}");
         }
+        let begun = tenants(&[(5, "e", Disabled)]);
+        let wanted = Tenants::new(
+            keyspaces(&source.keyspaces, &begun.keyspaces, &target.keyspaces),
+            Policy::default(),
+        );
+        let mut edit = target.edit_to(&wanted);
+        let closings = take_closings(&mut edit, &target);
+        assert_eq!(
+            closings.keyspaces,
+            tenants(&[(2, "b", Archived), (4, "d", Disabled)]).keyspaces
+        );
+        let opened = tenants(&[(1, "a", Enabled), (2, "b", Enabled), (4, "d", Enabled), (5, "e", Enabled)]);
+        assert_eq!(edit.keyspaces, opened.keyspaces);
     }
 }

@@ -50,7 +50,7 @@ async fn must_catch_up(host: &Secure, source: &Secure) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 #[ignore = "slow: repeated restarts, large data, or waits for periodic tasks"]
-async fn copies_get_the_newest_grants_and_no_revoked_one() {
+async fn copies_get_the_grants_of_their_time_and_no_revoked_one() {
     let (old, new, backups) = (start(), start(), tempfile::tempdir().unwrap());
     let url = backups.path().display();
     old.admin("keyspace create shop");
@@ -60,6 +60,7 @@ async fn copies_get_the_newest_grants_and_no_revoked_one() {
     old.admin("keyspace quota shop --rate 4321");
     old.admin(&format!("backup create --to {url}/mon"));
     old.admin("revoke reader");
+    old.admin("grant late read --keyspace shop");
     // The other cluster has its own CA, so its `b` keeps working.
     old.admin("certificates revoke --name b");
     old.admin(&format!("backup create --to {url}/tue"));
@@ -81,6 +82,7 @@ async fn copies_get_the_newest_grants_and_no_revoked_one() {
     assert_eq!(readers(&new, "shop"), [true, false, false]);
     assert!(String::from_utf8_lossy(&new.ctl("ops", "keyspace usage").stdout).contains("4321"));
     assert!(revoked(&new).contains("\nb "));
+    assert!(!String::from_utf8_lossy(&new.ctl("ops", "grants").stdout).contains("late"));
     new.admin("revoke a");
     // A restore that installs no grant needs no newer record.
     std::fs::write(&manifest, "damaged").unwrap();
