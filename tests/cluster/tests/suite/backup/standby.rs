@@ -3,7 +3,9 @@
 mod chains;
 mod fences;
 mod history;
+mod locks;
 mod reads;
+mod timeline;
 
 use client::KeyRange;
 use proto::ferrite_backup::{Family, Span};
