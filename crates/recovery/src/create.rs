@@ -543,12 +543,12 @@ impl<'a> Job<'a> {
         Ok(())
     }
 
-    /// Returns the header with the present keyspaces and grants. Call it after the last export.
+    /// Returns the header with the keyspaces and grants of its snapshot. Call it after the last export.
     ///
     /// The stores destroy a removed keyspace without failing a read, but only after PD has recorded the removal. So the backup
     /// has all keys of a keyspace that still exists now, and any other that it should have is incomplete.
     async fn final_header(&self) -> Result<Manifest> {
-        let (header, current) = (&self.header, Tenants::read(self.cluster).await?);
+        let (header, current) = (&self.header, Tenants::of_backup(self.cluster, &self.header).await?);
         let (record, only) = (current.into_record(&header.spans), span::keyspace_of(&header.spans));
         let earlier = BTreeSet::from_iter(header.keyspaces.iter().filter(|own| is_removed(own)).map(|own| own.id));
         let mut incomplete = BTreeSet::from_iter(header.incomplete_keyspaces.iter().copied());

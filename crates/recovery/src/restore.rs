@@ -32,6 +32,7 @@ use std::cell::Cell;
 use backup::log::Target;
 use backup::summary::Summary;
 use backup::{Error, Location, ReadOptions, Report, Result};
+use base::clock_map::{STEP_CLOCK_MS, STEP_TS_MS};
 use base::{Ts, runtime};
 use bytes::Bytes;
 use client::Keyspace;
@@ -196,7 +197,7 @@ impl Run<'_> {
     async fn attempt(&self, resumed_files: Option<usize>, expected: &Expected) -> Result<Outcome> {
         let (cluster, work) = (self.cluster, self.work);
         self.lease.check().await?;
-        raise_tso(cluster, work.summary.snapshot_ts.0).await?;
+        raise_tso(cluster, last_source_ts(cluster, &work.summary).await?.0).await?;
         self.set_checkpoint(resumed_files);
         self.lease.begin().await?;
         let verified = self.act_and_verify(resumed_files, expected).await;
@@ -241,6 +242,18 @@ impl Run<'_> {
         let encoded = files_done.map(|done| self.work.checkpoint(done as u64).encode_to_vec());
         self.lease.set_checkpoint(encoded.unwrap_or_default().into());
     }
+}
+
+/// Returns a timestamp above those that the backup's cluster can have issued by now, such as the fencing tokens of its locks. A TSO
+/// that was ahead of the clock at the snapshot has run more slowly since.
+async fn last_source_ts(cluster: &Cluster, summary: &Summary) -> Result<Ts> {
+    let snapshot = summary.snapshot_ts;
+    if summary.cluster_id == cluster.id() {
+        return Ok(snapshot);
+    }
+    let now = cluster.clock_map().await?.time_of(cluster.timestamp().await?);
+    let passed_ms = now.0.saturating_sub(summary.snapshot_time.0) * STEP_TS_MS / STEP_CLOCK_MS;
+    Ok(snapshot.max(Ts::compose(snapshot.physical_ms() + passed_ms, 0)))
 }
 
 /// Checks that the restore may replace the unfinished jobs on its keys. Returns the number of files to skip if it resumes one.

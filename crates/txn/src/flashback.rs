@@ -11,6 +11,9 @@
 //!
 //! A value returns with its expiry, so a key that has expired since `to_ts` stays absent.
 //!
+//! A [lease](base::lease) is no data of the past. Its old record would return the lock to an earlier holder, so it counts as absent.
+//! A current lease stays, unless the key had other data at `to_ts`.
+//!
 //! Either step can be repeated after a failure, because it continues from what the region shows.
 //!
 //! # Why it is safe
@@ -34,6 +37,7 @@
 
 use base::Ts;
 use base::expiry::Expiry;
+use base::lease::is_lease;
 use bytes::Bytes;
 use engine::kv::{self, Modify, RegionSnapshot, view};
 use engine::{Cf, Cursor};
@@ -100,12 +104,14 @@ pub fn resolved_ts_max(region: &Region) -> Ts {
 impl Flashback {
     /// Computes the next batch from the encoded key `start` on. The region must be closed and have no locks, and GC must not have
     /// passed `to_ts`. Keys that an earlier attempt has reverted are skipped. Only a batch of one key can exceed `bytes_max`.
-    pub fn revert(&self, snapshot: &dyn RegionSnapshot, start: &[u8], bytes_max: u64) -> Result<Batch> {
+    ///
+    /// Without `spares_leases`, they are reverted like other keys.
+    pub fn revert(&self, snapshot: &dyn RegionSnapshot, start: &[u8], bytes_max: u64, spares_leases: bool) -> Result<Batch> {
         let mut records = Records::open(snapshot, start)?;
         let (mut batch, mut bytes) = (Batch::default(), 0);
         for _ in 0..KEYS_MAX {
             let Some(key) = records.key() else { break };
-            let changes = self.revert_key(snapshot, &mut records, &key)?;
+            let changes = self.revert_key(snapshot, &mut records, &key, spares_leases)?;
             bytes += view::changes_bytes(&changes);
             if bytes > bytes_max && !batch.changes.is_empty() {
                 batch.next = Some(key.encoded().clone());
@@ -118,7 +124,13 @@ impl Flashback {
         Ok(batch)
     }
 
-    fn revert_key(&self, snapshot: &dyn RegionSnapshot, records: &mut Records, key: &Key) -> Result<Vec<Modify>> {
+    fn revert_key(
+        &self,
+        snapshot: &dyn RegionSnapshot,
+        records: &mut Records,
+        key: &Key,
+        spares_leases: bool,
+    ) -> Result<Vec<Modify>> {
         let current = records.version(key, self.commit_ts)?;
         let is_changed = |(ts, write): &(Ts, Write)| *ts > self.to_ts && write.start_ts != self.start_ts;
         let Some(current) = current.filter(is_changed) else {
@@ -128,8 +140,11 @@ impl Flashback {
             Ok(value_of_write(snapshot, key, ts, write)?.map(|found| (found.value, found.expires_at)))
         };
         let old = records.version(key, self.to_ts)?.map(value_of).transpose()?.flatten();
+        let is_spared = |(value, expires_at): &(Bytes, Expiry)| spares_leases && is_lease(value, *expires_at);
+        let old = old.filter(|old| !is_spared(old));
         let is_equal = match old {
             Some(_) => value_of(current)? == old,
+            None if current.1.expires_at.is_some() => value_of(current)?.as_ref().is_none_or(is_spared),
             None => current.1.kind == WriteKind::Delete,
         };
         Ok(if is_equal { Vec::new() } else { self.write(key, old) })

@@ -3,7 +3,7 @@
 use std::collections::HashSet;
 
 use base::expiry::Expiry;
-use base::{Ts, WallTime, runtime};
+use base::{Ts, WallTime, lease, runtime};
 use bytes::Bytes;
 use engine::Cf;
 use engine::kv::RegionSnapshot;
@@ -27,6 +27,7 @@ struct Sum {
     cutoff: Option<WallTime>,
     /// Transactional pairs that have expired by this time are also counted separately. No sweep removes them during a restore.
     now: WallTime,
+    omits_leases: bool,
 }
 
 impl BackupService {
@@ -41,11 +42,12 @@ impl BackupService {
         slot.run(scan).await.map_err(read_error)
     }
 
-    /// Adds the transactional pairs that are committed at the request's timestamp.
+    /// Adds the transactional pairs that are committed at the request's timestamp, except those that a flashback leaves alone.
     async fn sum_snapshot(&self, slot: &Slot, request: ChecksumRegionRequest) -> Served<Checksum> {
         let ((call, span), ts) = (self.begin(request.target.unwrap_or_default())?, Ts(request.ts));
         let snapshot = self.view(&call, &span, &mut ReadOptions::snapshot(ts), Ts(0)).await?;
         let mut sum = Sum::new(self.parts.api, &span, 0);
+        sum.omits_leases = self.parts.txn.recognizes_leases();
         let scan = move || mvcc::scan_changes(&*snapshot, (&span.start, &span.end), (Ts(0), ts), &mut sum).map(|_| sum.checksum);
         slot.run(scan).await.map_err(read_error)
     }
@@ -59,6 +61,7 @@ impl BackupService {
             span: valid_span(request.span)?,
             rewrite: request.rewrite,
             revival: request.revival,
+            disowns_leases: self.parts.txn.recognizes_leases(),
         };
         let mut sum = self.new_sum(&filter.span, request.expiry_cutoff_seconds);
         let (slot, mut seen, count) = (self.slot().await?, HashSet::new(), request.files.len());
@@ -104,6 +107,7 @@ impl Sum {
             api,
             cutoff: applies.then_some(now),
             now,
+            omits_leases: false,
         }
     }
 
@@ -143,7 +147,8 @@ impl ChangeSink for Sum {
 
     #[inline]
     fn on_change(&mut self, version: Version) {
-        if let Some(value) = version.value {
+        let is_omitted = |value: &&[u8]| self.omits_leases && lease::is_lease(value, version.expires_at);
+        if let Some(value) = version.value.filter(|value| !is_omitted(value)) {
             self.add(version.key, value, version.expires_at);
         }
     }

@@ -76,6 +76,7 @@ impl BackupService {
             span,
             rewrite: request.rewrite,
             revival: request.revival,
+            disowns_leases: self.parts.txn.recognizes_leases(),
         };
         slot.run(move || {
             let (mut writer, mut sum) = (importer.writer(&meta).map_err(import_error)?, Checksum::default());

@@ -3,7 +3,7 @@
 use std::sync::LazyLock;
 
 use base::expiry::Expiry;
-use base::{WallTime, codec};
+use base::{WallTime, codec, lease};
 use bytes::Bytes;
 use prometheus::IntCounter;
 use proto::ferrite_backup::{Family, Revival, Rewrite, Span, StoredFile};
@@ -47,6 +47,8 @@ pub struct Filter {
     pub span: Span,
     pub rewrite: Option<Rewrite>,
     pub revival: Option<Revival>,
+    /// Leases lose their holders, and are never revived.
+    pub disowns_leases: bool,
 }
 
 impl BackupService {
@@ -137,6 +139,15 @@ impl Filter {
         let (api, span, family) = (self.api, &self.span, self.span.family());
         let mut select = |version: Version| match version.value {
             _ if !span::contains(span, version.key) => Ok(()),
+            Some(value)
+                if self.disowns_leases
+                    && let Some(record) = lease::disown(value, version.expires_at) =>
+            {
+                visit(Version {
+                    value: Some(&record),
+                    ..version
+                })
+            }
             Some(_) if self.revives(version.expires_at) => visit(Version {
                 expires_at: Expiry::NEVER,
                 ..version

@@ -231,8 +231,8 @@ pub async fn send_as_admin(site: &Site, kind: Kind) -> Result<()> {
     let request = ChangeRequest {
         cluster_id: cluster.id(),
         change: Some(Change {
-            now_ms: 0,
             kind: Some(kind),
+            ..Change::default()
         }),
         ignores_role: Some(false),
     };

@@ -311,7 +311,9 @@ impl<'a> Recorder<'a> {
                 self.former_standbys.push(former);
             }
         }
-        self.checked = self.checkpoint;
+        // A restore to a confirmed time needs the keyspaces of that time.
+        let known = self.session.destination.read_tenants(self.checkpoint).await?;
+        self.checked = self.checked.max(self.checkpoint.min(known));
         Ok(())
     }
 

@@ -118,7 +118,8 @@ impl Txn {
             let snapshot = self.snapshot(call).await?;
             let range = || vec![range_of(&snapshot.region().start_key, &snapshot.region().end_key)];
             self.concurrency.check_ranges_safe_point(range, flashback.to_ts)?;
-            let batch = run_blocking_read(move || Ok(flashback.revert(&*snapshot, &start, bytes_max)?)).await?;
+            let spares_leases = self.recognizes_leases();
+            let batch = run_blocking_read(move || Ok(flashback.revert(&*snapshot, &start, bytes_max, spares_leases)?)).await?;
             match self.write_batch(call, batch.changes).await {
                 Ok(()) => {
                     STEPS.inc();

@@ -32,9 +32,10 @@ pub mod sweep;
 mod ts_validator;
 pub mod wire;
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
-use base::{MonoTime, RegionId, Ts, runtime};
+use base::level::gates;
+use base::{MonoTime, RegionId, SharedLevel, Ts, runtime};
 use engine::Engine;
 use engine::kv::{self, Kv};
 use limits::LimitExceeded;
@@ -130,6 +131,8 @@ pub struct Txn {
     leaders: Arc<dyn replica::Leaders>,
     resolved_ts_cache: replica::ResolvedTsCache,
     min_commit_ts_cache: Arc<MinCommitTsCache>,
+    /// Unset in a store that has no older peers, such as a test's.
+    level: OnceLock<SharedLevel>,
 }
 
 impl Txn {
@@ -165,7 +168,18 @@ impl Txn {
             leaders: parts.leaders,
             resolved_ts_cache: replica::ResolvedTsCache::default(),
             min_commit_ts_cache: Arc::default(),
+            level: OnceLock::new(),
         }
+    }
+
+    pub fn follow_level(&self, level: SharedLevel) {
+        assert!(self.level.set(level).is_ok(), "a store has one level");
+    }
+
+    /// Returns true if flashbacks and restores bring back no [lease](base::lease). All stores must agree on that, because each
+    /// replica stages its own files, and any store may compute a checksum.
+    pub fn recognizes_leases(&self) -> bool {
+        self.level.get().is_none_or(|level| level.get().has(gates::LEASE_MARKS))
     }
 
     /// Returns the set of keys that a call may use.

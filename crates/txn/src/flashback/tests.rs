@@ -83,7 +83,9 @@ fn read(engine: &MemEngine, number: usize, ts: Ts) -> Option<Bytes> {
 fn revert_all(engine: &MemEngine, flashback: Flashback) -> Vec<BTreeSet<Key>> {
     let (mut batches, mut next) = (Vec::new(), Some(Bytes::new()));
     while let Some(start) = next {
-        let batch = flashback.revert(&view(engine), &start, BATCH_BYTES_MAX).expect("memory");
+        let batch = flashback
+            .revert(&view(engine), &start, BATCH_BYTES_MAX, true)
+            .expect("memory");
         let key_of = |change: &Modify| match change {
             Modify::Put { key, .. } => Key::split(key).expect("versioned").0,
             other => panic!("unexpected {other:?}"),

@@ -74,6 +74,7 @@ impl Requests {
             scans: scans.clone(),
             throttle: throttle.clone(),
         }));
+        txn.follow_level(base.level.shared());
         base.clock.attach_expiry_clock(txn.expiry_clock().clone());
         Requests {
             raw: Arc::new(Raw::with_limits(kv.clone(), api, scans, throttle)),

@@ -229,7 +229,10 @@ async fn must_keep_its_rights(tenant: &TxnClient) -> Result<()> {
             .err(),
         PdClient::new(channel.clone()).split_regions(split).await.err(),
         TenantsClient::new(channel)
-            .describe(DescribeRequest { cluster_id })
+            .describe(DescribeRequest {
+                cluster_id,
+                ..Default::default()
+            })
             .await
             .err(),
     ];

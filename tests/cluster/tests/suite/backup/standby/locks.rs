@@ -58,3 +58,28 @@ async fn a_promotion_returns_no_lock_and_no_fencing_token() {
     standby.commit(&[("leader", None)]).await;
     assert!(acquire(&standby, "eve").await.token() > later.token());
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn a_flashback_and_a_restore_return_no_lock() {
+    let (cluster, backups) = (Cluster::one(&[]), Backups::new());
+    let (clients, url) = (Clients::of(&cluster).await, backups.at("old"));
+    let earlier = acquire(&clients, "ada").await;
+    let lookalike = Mutation::put("flat", "lease:42:ada").with_ttl(HOUR);
+    clients.txn.apply(Vec::new(), vec![lookalike]).await.unwrap();
+    let then = snapshot_ts(&must_succeed(&cluster, &["backup", "create", "--to", &url])).to_string();
+    let flash_back = || must_succeed(&cluster, &["flashback", "--to-time", &then, "--yes"]);
+    assert!(earlier.release().await.unwrap());
+    clients.commit(&[("flat", None)]).await;
+    flash_back();
+    assert_eq!(clients.txn_pairs().await, pairs(&[("flat", "lease:42:ada")]));
+
+    let later = acquire(&clients, "bob").await;
+    clients.commit(&[("flat", None)]).await;
+    flash_back();
+    assert!(!holds(&clients, earlier.guard()).await && holds(&clients, later.guard()).await);
+
+    must_succeed(&cluster, &["restore", "--from", &url, "--yes"]);
+    assert!(!holds(&clients, earlier.guard()).await && !holds(&clients, later.guard()).await);
+    let restored = pairs(&[("flat", "lease:42:ada"), ("leader", "lease:0:ada")]);
+    assert_eq!(clients.txn_pairs().await, restored);
+}
