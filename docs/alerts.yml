@@ -356,7 +356,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "The cluster rejects writes after a switchover, and does not follow the new primary: see `ferrite ctl status`"
+          summary: "The cluster rejects clients after a switchover, and does not follow the new primary: see `ferrite ctl status`"
       - alert: FerriteJobUnfinished
         expr: avg by (job) (ferrite_health_condition{code="job_unfinished", severity="warning"}) >= 0.5
         for: 5m

@@ -1,6 +1,7 @@
 //! The errors of backups and restores. None of them contains a credential.
 
 use base::Ts;
+use pd::jobs::Kind;
 use tonic::Code;
 
 use crate::Coverage;
@@ -115,8 +116,8 @@ pub enum Error {
          stop all writers, and repeat the command with --yes"
     )]
     Mismatch { keys: Coverage, found: u64, expected: u64 },
-    #[error("{}", describe_busy(.kind, .subject))]
-    Busy { kind: String, subject: String },
+    #[error("{}", describe_busy(*.kind, .subject))]
+    Busy { kind: Kind, subject: String },
     #[error(
         "this command lost its lease on the key range, and another job has run since; see `ferrite ctl job` before you repeat it"
     )]
@@ -198,15 +199,15 @@ pub enum Error {
     Client(#[from] client::Error),
 }
 
-fn describe_busy(kind: &str, subject: &str) -> String {
+fn describe_busy(kind: Kind, subject: &str) -> String {
     let subject = if subject.is_empty() {
         String::new()
     } else {
         format!(" ({subject})")
     };
-    let advice = if proto::jobs::FOLLOWERS.contains(&kind) {
+    let advice = if Kind::FOLLOWERS.contains(&kind) {
         "it does not end by itself, so stop its command first"
-    } else if kind == proto::jobs::BACKUP {
+    } else if kind == Kind::Backup {
         "wait for it to end or, if it is scheduled, run `ferrite ctl backup schedule pause`"
     } else {
         "wait for it to end"
@@ -327,12 +328,12 @@ mod tests {
 
     #[test]
     fn the_advice_about_a_running_job_fits_its_kind() {
-        let text = |kind: &str, subject: &str| {
-            let (kind, subject) = (kind.to_owned(), subject.to_owned());
+        let text = |kind, subject: &str| {
+            let subject = subject.to_owned();
             Error::Busy { kind, subject }.to_string()
         };
-        assert!(text("promote", "").starts_with("a promote job is running on the same keys; wait"));
-        for kind in proto::jobs::FOLLOWERS {
+        assert!(text(Kind::Promotion, "").starts_with("a promote job is running on the same keys; wait"));
+        for kind in Kind::FOLLOWERS {
             let text = text(kind, "x");
             assert!(
                 text.contains("job (x) is running") && text.contains("stop its command"),

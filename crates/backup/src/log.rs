@@ -44,7 +44,7 @@ pub use self::verify::{LogSummary, verify, verify_after};
 use crate::directory::Directory;
 use crate::error::Defect;
 use crate::ownership::{self, Branch, Ownership};
-use crate::{Error, Result, span};
+use crate::{Error, Result};
 
 /// The name of the log's directory.
 pub const DIRECTORY: &str = "log";
@@ -244,7 +244,7 @@ impl Log {
     pub async fn last_outside_gaps(&self, mut ts: Ts, selected: &[Span]) -> Result<Ts> {
         loop {
             let mut gaps = self.gaps(ts).await?;
-            gaps.retain(|gap| span::overlap(gap.span.as_slice(), selected));
+            gaps.retain(|gap| gaps::prevents(gap, selected));
             let outside = intervals::last_outside(ts, &Interval::of_gaps(&gaps));
             if outside == ts {
                 return Ok(ts);

@@ -56,6 +56,12 @@ pub fn is_within(span: &Span, spans: &[Span]) -> bool {
     spans.iter().any(covers)
 }
 
+/// Returns true if `selected` has keys in the family of `span`, and `span` has all of those.
+pub fn has_all(span: &Span, selected: &[Span]) -> bool {
+    let mut of_family = selected.iter().filter(|own| own.family == span.family).peekable();
+    of_family.peek().is_some() && of_family.all(|own| is_within(own, std::slice::from_ref(span)))
+}
+
 pub fn is_unbounded(span: &Span) -> bool {
     span.start.is_empty() && span.end.is_empty()
 }

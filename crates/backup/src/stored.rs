@@ -323,11 +323,13 @@ impl Backup {
     pub fn summary(&self) -> Summary {
         let location = &self.directory.location;
         let incomplete = self.manifest.incomplete_keyspaces.iter();
-        Summary {
+        let summary = Summary {
             location: location.to_string(),
             format: "ferrite",
             snapshot_ts: Ts(self.manifest.snapshot_ts),
             snapshot_time: snapshot_time(&self.manifest),
+            source_times: self.manifest.source_times.clone(),
+            source_time: None,
             api_version: self.manifest.api_version.clone(),
             base: self.manifest.base.as_ref().map(|base| location.join(&base.path).to_string()),
             totals: self.totals(),
@@ -337,7 +339,8 @@ impl Backup {
                 .map(|keyspace| keyspace.name.clone())
                 .collect(),
             incomplete_keyspaces: incomplete.map(|id| keyspace_name(&self.manifest.keyspaces, *id)).collect(),
-        }
+        };
+        summary.select(&self.manifest.spans)
     }
 
     /// Checks that every data file exists and has its size.

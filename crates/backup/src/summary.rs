@@ -1,9 +1,9 @@
 //! What backups of all formats have in common: their description, and the files that mark them.
 
 use base::{Ts, WallTime};
-use proto::ferrite_backup::DataFile;
+use proto::ferrite_backup::{DataFile, SourceTime, Span};
 
-use crate::Coverage;
+use crate::{Coverage, span};
 
 /// Written last. A backup without it is incomplete.
 pub const MANIFEST: &str = "MANIFEST";
@@ -22,6 +22,10 @@ pub struct Summary {
     pub snapshot_ts: Ts,
     /// The time of `snapshot_ts` on the clock, or its physical part if the backup does not state that.
     pub snapshot_time: WallTime,
+    /// The keys that were a standby or fenced, and so have the state of an earlier time.
+    pub source_times: Vec<SourceTime>,
+    /// The earliest of those times that applies to all described keys of one kind.
+    pub source_time: Option<WallTime>,
     pub api_version: String,
     /// The location of the base, for an incremental backup.
     pub base: Option<String>,
@@ -33,6 +37,22 @@ pub struct Summary {
     pub keyspaces: Vec<String>,
     /// The names of those that another job had written only in part.
     pub incomplete_keyspaces: Vec<String>,
+}
+
+impl Summary {
+    /// Returns the time at which applications had produced this state.
+    pub fn time(&self) -> WallTime {
+        self.source_time.unwrap_or(self.snapshot_time)
+    }
+
+    /// Keeps the source times that concern the `selected` keys.
+    pub fn select(mut self, selected: &[Span]) -> Summary {
+        self.source_times.retain(|old| span::overlap(old.span.as_slice(), selected));
+        let all = self.source_times.iter();
+        let of_all_keys = all.filter(|old| old.span.as_ref().is_some_and(|keys| span::has_all(keys, selected)));
+        self.source_time = of_all_keys.map(|old| WallTime(old.time_ms)).min();
+        self
+    }
 }
 
 /// Sums over data files.

@@ -16,6 +16,7 @@ use backup::log::Target;
 use backup::{BackupConfig, Location, ReadOptions, Report};
 use base::{ByteSize, MonoTime, TimeSpan, Ts};
 use client::{Api, Keyspace};
+use pd::jobs::{Log, Work};
 use proto::ferrite_backup::Format;
 use recovery::{Cluster, CreateOptions, Destination, Kind, Outcome, Plan, RestoreOptions, Selection};
 use serde_json::Value;
@@ -208,11 +209,11 @@ pub async fn backup(global: &Args, out: &mut Output<impl Write>, args: &BackupAr
     match &args.action {
         Action::Create(args) => {
             let (keys, outcome) = (args.keys.parse(global, out), create(global, out, args).await);
-            record_failure(global, proto::jobs::BACKUP, &args.to, keys, outcome).await
+            record_failure(global, Work::backup(), &args.to, keys, outcome).await
         }
         Action::Follow(args) => {
             let (keys, outcome) = (args.keys.parse(global, out), Box::pin(log::follow(global, out, args)).await);
-            record_failure(global, proto::jobs::CONTINUOUS_BACKUP, &args.to, keys, outcome).await
+            record_failure(global, Work::Log(Log::default()), &args.to, keys, outcome).await
         }
         Action::Schedule(args) => Box::pin(schedule::run(global, out, args)).await,
         Action::List { url, read } => catalog::list(out, &read.load(url)?).await,
@@ -304,11 +305,11 @@ async fn create(global: &Args, out: &mut Output<impl Write>, args: &CreateArgs) 
 }
 
 /// Records `outcome` in PD if it is a failure, and returns it.
-async fn record_failure(global: &Args, kind: &str, url: &str, keys: Result<Selection>, outcome: Result<bool>) -> Result<bool> {
+async fn record_failure(global: &Args, work: Work, url: &str, keys: Result<Selection>, outcome: Result<bool>) -> Result<bool> {
     let (site, selection) = (&crate::site(global), keys.ok());
     let command = recovery::failures::Command {
         site,
-        kind,
+        work,
         url,
         selection,
     };
@@ -477,7 +478,7 @@ fn restore_fields(out: &Output<impl Write>, summary: &Summary) -> Vec<Field> {
 
 /// BR's raw backups have no timestamp.
 fn snapshot_time(summary: &Summary) -> Option<String> {
-    (summary.snapshot_ts != Ts(0)).then(|| clock_time(summary.snapshot_time))
+    (summary.snapshot_ts != Ts(0)).then(|| clock_time(summary.time()))
 }
 
 /// Shows one bar for each phase that has work to do.

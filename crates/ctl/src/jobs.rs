@@ -6,10 +6,9 @@ use anyhow::{Result, bail, ensure};
 use backup::Coverage;
 use base::{ClockMap, WallTime};
 use pd::backups::{Problem, problems};
-use pd::role::Role;
+use pd::jobs::{Job, Kind, Work};
 use proto::ferrite_agent::{Backups, Schedule};
-use proto::ferrite_backup::{Family, Job};
-use proto::jobs::{CONTINUOUS_BACKUP, PROMOTE, RESTORE, STANDBY, SWITCHOVER};
+use proto::ferrite_backup::Family;
 use recovery::schedules::Link;
 use recovery::{Cluster, LostJobs, Selection, forget, lease};
 
@@ -30,7 +29,7 @@ enum Action {
     List,
     /// Stop reporting an unfinished or failed job, or a promotion; exit code 1 if none has this id. Its keys stay as they are.
     ///
-    /// The keys of a restore can then be backed up and watched again, and those of a standby accept writes.
+    /// The keys of a restore or of a standby then accept reads and writes again.
     #[command(visible_alias = "forget")]
     Remove {
         /// The id that `ferrite ctl job` shows.
@@ -75,7 +74,7 @@ async fn list(cluster: &Cluster, out: &mut Output<impl Write>, backups: &Backups
     ];
     let mut rows = Vec::new();
     for (state, jobs) in &states {
-        rows.extend(jobs.iter().map(|job| fields(cluster, &clock, state, job)));
+        rows.extend(jobs.iter().map(|job| fields(cluster, &clock, job.kind().name(), state, job)));
     }
     for schedule in &backups.schedules {
         let problems = problems(schedule, &backups.agents, now_ms);
@@ -92,28 +91,31 @@ async fn list(cluster: &Cluster, out: &mut Output<impl Write>, backups: &Backups
 /// Shows a failed or overdue task as a job whose ID is the name of its schedule.
 fn problem_fields(cluster: &Cluster, schedule: &Schedule, problem: &Problem) -> Option<Vec<Field>> {
     let (spec, run) = (schedule.spec(), problem.run.cloned().unwrap_or_default());
+    let subject = schedule.location().unwrap_or_else(|| spec.place.clone());
+    let spans = [true, false].map(|is_txn| Selection::client_span(spec.keyspace_id, &Default::default(), is_txn));
     let job = Job {
         id: schedule.name.clone(),
-        kind: problem.task?.name().to_owned(),
-        subject: schedule.location().unwrap_or_else(|| spec.place.clone()),
-        spans: [true, false]
-            .map(|is_txn| Selection::client_span(spec.keyspace_id, &Default::default(), is_txn))
-            .into(),
         started_ms: run.started_ms,
         ended_ms: run.ended_ms,
         error: problem.text.clone(),
-        ..Job::default()
+        ..Job::new(Work::backup(), subject, spans.into())
     };
     // A run has times on the clock already.
-    Some(fields(cluster, &ClockMap::default(), problem.kind.name(), &job))
+    Some(fields(
+        cluster,
+        &ClockMap::default(),
+        problem.task?.name(),
+        problem.kind.name(),
+        &job,
+    ))
 }
 
 async fn forget_lost(cluster: &Cluster, out: &mut Output<impl Write>, selection: &Selection, yes: bool) -> Result<bool> {
     let lost = LostJobs::find(cluster, selection).await?;
-    let row = |(kind, keys, is_txn): (&str, Coverage, bool)| -> Vec<Field> {
+    let row = |(kind, keys, is_txn): (Kind, Coverage, bool)| -> Vec<Field> {
         let data = if is_txn { "txn" } else { "raw" };
         vec![
-            ("kind", kind.into()),
+            ("kind", kind.name().into()),
             ("keys", keys.to_string().into()),
             ("data", data.into()),
         ]
@@ -135,7 +137,7 @@ async fn forget_lost(cluster: &Cluster, out: &mut Output<impl Write>, selection:
 
 async fn forget_one(cluster: &Cluster, id: &str, keyspace: Option<u32>, yes: bool) -> Result<bool> {
     let jobs = lease::list(cluster).await?;
-    let promotions = jobs.succeeded.iter().filter(|job| job.kind == PROMOTE);
+    let promotions = jobs.succeeded.iter().filter(|job| job.kind() == Kind::Promotion);
     let mut candidates = jobs
         .unfinished
         .iter()
@@ -159,22 +161,24 @@ async fn forget_one(cluster: &Cluster, id: &str, keyspace: Option<u32>, yes: boo
         lease::failed::dismiss(cluster, job).await?;
         return Ok(true);
     }
-    let consequence = match job.kind.as_str() {
-        CONTINUOUS_BACKUP => "GC may then remove the changes that the continuous backup has not written".to_owned(),
-        STANDBY if Role::of(job) == Role::Fenced => {
+    let consequence = match job.kind() {
+        Kind::Log => "GC may then remove the changes that the continuous backup has not written".to_owned(),
+        Kind::Fence => {
             format!("{keys} then accept writes again, which leaves two primaries unless their standby is lost or unpromoted")
         }
-        STANDBY => {
+        Kind::Standby => {
             format!("the standby of {keys} can then no longer be promoted, may keep parts of transactions, and accepts writes")
         }
-        SWITCHOVER => "this cluster then no longer reports the switchover, and its source may stay fenced".to_owned(),
-        RESTORE => format!("the restore job may have written {keys} only in part, and backups would then copy that state"),
-        PROMOTE if jobs.succeeded.contains(job) => format!("`standby follow --yes` may then overwrite {keys}"),
+        Kind::Switchover => "this cluster then no longer reports the switchover, and its source may stay fenced".to_owned(),
+        Kind::Restore => {
+            format!("the restore job may have written {keys} only in part, and clients and backups would then read that state")
+        }
+        Kind::Promotion if jobs.succeeded.contains(job) => format!("`standby follow --yes` may then overwrite {keys}"),
         kind => format!("the {kind} job may have written {keys} only in part"),
     };
     ensure!(yes, "{consequence}: pass --yes to remove the job");
     ensure!(forget(cluster, job).await?, "job {id} is running: stop its command first");
-    if job.kind == CONTINUOUS_BACKUP && job.spans.iter().any(|span| span.family() != Family::Txn) {
+    if job.kind() == Kind::Log && job.spans.iter().any(|span| span.family() != Family::Txn) {
         eprintln!(
             "raw writes to {keys} are still journaled; unless something else watches them, run `ferrite ctl feed disable` for \
              these keys"
@@ -183,18 +187,21 @@ async fn forget_one(cluster: &Cluster, id: &str, keyspace: Option<u32>, yes: boo
     Ok(true)
 }
 
-fn fields(cluster: &Cluster, clock: &ClockMap, state: &str, job: &Job) -> Vec<Field> {
+fn fields(cluster: &Cluster, clock: &ClockMap, kind: &str, state: &str, job: &Job) -> Vec<Field> {
     let text = |text: &str| (!text.is_empty()).then(|| text.replace(char::is_control, " ")).into();
     let at = |ms: u64| (ms > 0).then(|| clock_time(clock.time_of_ms(ms))).into();
     let lag = pd_server::jobs::lag(job, clock, WallTime::now()).filter(|_| matches!(state, "running" | "unfinished"));
     vec![
         ("id", text(&job.id)),
-        ("kind", text(&job.kind)),
+        ("kind", text(kind)),
         ("state", state.into()),
         ("started", at(job.started_ms)),
         ("ended", at(job.ended_ms)),
-        ("phase", text(&job.phase)),
-        ("percent", job.done.saturating_mul(100).checked_div(job.total).into()),
+        ("phase", text(&job.activity.name)),
+        (
+            "percent",
+            job.activity.done.saturating_mul(100).checked_div(job.activity.total).into(),
+        ),
         ("lag_seconds", lag.map(|lag| lag.as_millis() as f64 / 1000.0).into()),
         ("keys", Coverage::of(cluster.api(), &job.spans).to_string().into()),
         ("data", data_of(job).into()),

@@ -6,13 +6,12 @@ use std::sync::Arc;
 
 use axum::Json;
 use axum::extract::{Query, State};
-use base::{ClockMap, Ts, WallTime};
+use base::{ClockMap, WallTime};
 use pd::backups::due_ms;
+use pd::jobs::{Job, Jobs, Kind};
 use pd_server::backups::Summary;
 use proto::ferrite_agent::{Backups, Run, Schedule};
-use proto::ferrite_backup::Job;
 use proto::ferrite_tenant::DescribeResponse;
-use proto::jobs::{BACKUP, CONTINUOUS_BACKUP, Jobs};
 use proto::keyspacepb::KeyspaceState;
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -167,21 +166,21 @@ fn commands(jobs: &Jobs, backups: &Backups, clock: &ClockMap) -> Value {
         ("running", &jobs.running),
         ("succeeded", &jobs.succeeded),
     ];
-    let is_listed = |job: &Job| [BACKUP, CONTINUOUS_BACKUP].contains(&job.kind.as_str()) && backups.owner(job).is_none();
+    let is_listed = |job: &Job| matches!(job.kind(), Kind::Backup | Kind::Log) && job.schedule(backups).is_none();
     let all = states
         .into_iter()
         .flat_map(|(state, jobs)| jobs.iter().map(move |job| (state, job)));
     Value::from_iter(all.filter(|(_, job)| is_listed(job)).take(ROWS_MAX).map(|(state, job)| {
         let latest_ts = if state == "succeeded" {
-            job.snapshot_ts
+            job.work.snapshot_ts()
         } else {
-            job.recoverable_ts
+            job.work.recoverable_ts()
         };
         json!({
-            "kind": job.kind,
+            "kind": job.kind().name(),
             "state": state,
             "location": job.subject,
-            "latest_ms": nonzero(latest_ts).map(|ts| clock.time_of(Ts(ts)).0),
+            "latest_ms": latest_ts.is_some().then(|| clock.time_of(latest_ts).0),
             "error": pd_server::jobs::without_keys(&job.error),
         })
     }))

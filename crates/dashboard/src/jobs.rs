@@ -5,12 +5,11 @@ use std::collections::BTreeSet;
 use base::{ClockMap, WallTime};
 use pd::Handle;
 use pd::backups::{ProblemKind, problems};
+use pd::jobs::{self as record, Jobs, Kind};
 use pd::role::{Reason, ReasonKind, Role, Roles};
 use pd_server::jobs::LAG_MAX;
 use pd_server::service::clock_map;
 use proto::ferrite_agent::Backups;
-use proto::ferrite_backup as record;
-use proto::jobs::{BACKUP, CONTINUOUS_BACKUP, FLASHBACK, Jobs, PROMOTE, STANDBY, SWITCHOVER};
 use serde::{Deserialize, Serialize};
 
 use crate::health::{Condition, Finding};
@@ -72,24 +71,24 @@ impl JobsView {
         let roles = Roles::of(jobs);
         let view = |job: &record::Job| Job {
             id: job.id.clone(),
-            kind: job.kind.clone(),
+            kind: job.kind().name().to_owned(),
             is_lagging: pd_server::jobs::lag(job, clock, now).is_some_and(|lag| lag > LAG_MAX),
             retrying: pd_server::jobs::without_keys(&job.retrying),
-            schedule: backups.owner(job).map(|schedule| schedule.name.clone()),
-            is_suspended: job.kind == CONTINUOUS_BACKUP && roles.suspends_log(None),
+            schedule: job.schedule(backups).map(|schedule| schedule.name.clone()),
+            is_suspended: job.kind() == Kind::Log && roles.suspends_log(None),
         };
         let mut running: Vec<Job> = jobs.running.iter().map(view).collect();
         // The limit must not hide the jobs that affect the verdict.
-        running.sort_by_key(|job| (job.kind != FLASHBACK, job.retrying.is_empty(), !job.is_lagging));
+        running.sort_by_key(|job| (!job.is(Kind::Flashback), job.retrying.is_empty(), !job.is_lagging));
         running.truncate(JOBS_MAX);
         let has_own_reason = |job: &record::Job| {
             let is_switching = roles
                 .entries()
                 .iter()
                 .any(|entry| entry.is_switching && job.spans.contains(&entry.span));
-            let is_moved = backups.owner(job).is_some_and(|schedule| schedule.is_moved);
+            let is_moved = job.schedule(backups).is_some_and(|schedule| schedule.is_moved);
             is_moved
-                || job.kind == SWITCHOVER
+                || job.kind() == Kind::Switchover
                 || Role::of(job) == Role::Fenced
                 || (Role::of(job) == Role::Standby && is_switching)
         };
@@ -109,17 +108,17 @@ impl JobsView {
     }
 
     pub(crate) fn has_running_flashback(&self) -> bool {
-        self.running.iter().any(|job| job.kind == FLASHBACK)
+        self.running.iter().any(|job| job.is(Kind::Flashback))
     }
 
     pub(crate) fn has_unfinished_flashback(&self) -> bool {
-        self.unfinished.iter().any(|job| job.kind == FLASHBACK)
+        self.unfinished.iter().any(|job| job.is(Kind::Flashback))
     }
 
     /// The jobs' part of the health model.
     pub(crate) fn findings(&self) -> impl Iterator<Item = Finding> {
         let running = self.running.iter();
-        let running = running.filter(|job| job.kind != BACKUP && (job.is_lagging || job.retrying.is_empty()));
+        let running = running.filter(|job| !job.is(Kind::Backup) && (job.is_lagging || job.retrying.is_empty()));
         let all = self
             .unfinished
             .iter()
@@ -159,15 +158,20 @@ impl Problem {
 }
 
 impl Job {
+    /// The view has names, because members of other releases read it.
+    fn is(&self, kind: Kind) -> bool {
+        self.kind == kind.name()
+    }
+
     fn while_unfinished(&self) -> Finding {
         let Job { id, kind, .. } = self;
-        let (condition, message) = match kind.as_str() {
-            CONTINUOUS_BACKUP => (Condition::JobLagging, "A continuous backup has stopped".to_owned()),
-            STANDBY => (Condition::JobLagging, "A standby has stopped following its source".to_owned()),
-            _ => (
-                Condition::JobUnfinished,
-                format!("A {kind} job is unfinished, so its keys are only partly written"),
-            ),
+        let (condition, message) = if self.is(Kind::Log) {
+            (Condition::JobLagging, "A continuous backup has stopped".to_owned())
+        } else if self.is(Kind::Standby) {
+            (Condition::JobLagging, "A standby has stopped following its source".to_owned())
+        } else {
+            let message = format!("A {kind} job is unfinished, so its keys are only partly written");
+            (Condition::JobUnfinished, message)
         };
         let action = match &self.schedule {
             Some(name) => format!(
@@ -178,7 +182,7 @@ impl Job {
                 format!("A standby has no log backup. Start one in the primary, and run `ferrite ctl job remove {id}` here.")
             }
             // Removing its job would open the keys beside their primary.
-            None if kind == STANDBY => "Repeat its command. See `ferrite ctl job`.".to_owned(),
+            None if self.is(Kind::Standby) => "Repeat its command. See `ferrite ctl job`.".to_owned(),
             None => format!("Repeat its command, or run `ferrite ctl job remove {id}`. See `ferrite ctl job`."),
         };
         Finding {
@@ -201,7 +205,7 @@ impl Job {
         }
         Finding {
             // It does not write to the cluster, so clients need not keep away.
-            action: (kind == CONTINUOUS_BACKUP).then(|| "See `ferrite ctl job` for its lag.".to_owned()),
+            action: self.is(Kind::Log).then(|| "See `ferrite ctl job` for its lag.".to_owned()),
             ..Finding::with_message(Condition::JobRunning, format!("A {kind} job is running"))
         }
     }
@@ -209,8 +213,8 @@ impl Job {
 
 /// Reports the latest failure of the commands that no schedule runs.
 fn failed_commands(failed: &[record::Job]) -> Option<Problem> {
-    failed.last().map(|record::Job { id, kind, error, .. }| {
-        let error = pd_server::jobs::without_keys(error);
+    failed.last().map(|job| {
+        let (id, kind, error) = (&job.id, job.kind(), pd_server::jobs::without_keys(&job.error));
         let message = match failed.len() {
             1 => format!("A {kind} job has failed: {error}"),
             count => format!("{count} backup jobs have failed. The latest error: {error}"),
@@ -261,9 +265,9 @@ fn schedule_problems(backups: &Backups, now: WallTime) -> Vec<Problem> {
 
 /// Returns true if `running` repeats the command of `unfinished`, or promotes it. It replaces that record only once it begins.
 fn continues(running: &record::Job, unfinished: &record::Job) -> bool {
-    let is_successor = match (running.kind.as_str(), unfinished.kind.as_str()) {
-        (CONTINUOUS_BACKUP, CONTINUOUS_BACKUP) => running.subject == unfinished.subject,
-        (PROMOTE, STANDBY) => true,
+    let is_successor = match (running.kind(), unfinished.kind()) {
+        (Kind::Log, Kind::Log) => running.subject == unfinished.subject,
+        (Kind::Promotion, Kind::Standby) => true,
         (new, old) => new == old,
     };
     is_successor && running.spans == unfinished.spans
@@ -276,10 +280,8 @@ mod tests {
     fn log(id: &str, subject: &str, retrying: &str) -> record::Job {
         record::Job {
             id: id.to_owned(),
-            kind: CONTINUOUS_BACKUP.to_owned(),
-            subject: subject.to_owned(),
             retrying: retrying.to_owned(),
-            ..record::Job::default()
+            ..record::Job::new(record::Work::Log(record::Log::default()), subject.to_owned(), Vec::new())
         }
     }
 

@@ -131,7 +131,7 @@ pub enum Error {
     #[error("region {region} is being merged into its neighbour")]
     Merging { region: RegionId },
     /// The region rejects new transactions until the flashback with this start timestamp ends.
-    #[error("region {region} is closed for a flashback")]
+    #[error("region {region} is closed for a flashback; if `ferrite ctl job` shows that it has stopped, repeat its command")]
     FlashbackInProgress { region: RegionId, start_ts: Ts },
     /// The second phase of a flashback found the region open.
     #[error("region {region} is not prepared for the flashback")]

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use base::{ClockMap, WallTime};
 use pd::backups::{assignments, problems};
+use pd::jobs::{self, Jobs};
 use pd::role::Roles;
 use pd::{Handle, Reply, Request};
 use proto::ferrite_agent::backup_schedules_server::{BackupSchedules, BackupSchedulesServer};
@@ -11,7 +12,6 @@ use proto::ferrite_agent::change::Kind;
 use proto::ferrite_agent::{
     Agent, Assignments, Backups, ClaimRequest, Done, EditRequest, ListRequest, ListResponse, ReportRequest, Schedule,
 };
-use proto::jobs::{FOLLOWERS, Jobs};
 use tonic::{Request as Call, Response, Status};
 
 use crate::jobs::{LAG_MAX, lag, without_keys};
@@ -40,10 +40,10 @@ impl Summary {
     pub fn of(schedule: &Schedule, agents: &[Agent], jobs: &Jobs, clock: &ClockMap, now_ms: u64) -> Summary {
         let (spec, own) = (schedule.spec(), problems(schedule, agents, now_ms));
         let mut found = Vec::from_iter(own.iter().map(|problem| (problem.kind.name(), problem.text.clone())));
-        let followers = jobs.running.iter().filter(|job| FOLLOWERS.contains(&job.kind.as_str()));
-        let followers = Vec::from_iter(followers.filter(|job| schedule.owns(job)));
+        let followers = jobs.running.iter().filter(|job| jobs::Kind::FOLLOWERS.contains(&job.kind()));
+        let followers = Vec::from_iter(followers.filter(|job| job.belongs_to(schedule)));
         for job in &followers {
-            let (kind, error, minutes) = (&job.kind, without_keys(&job.retrying), LAG_MAX.as_secs() / 60);
+            let (kind, error, minutes) = (job.kind(), without_keys(&job.retrying), LAG_MAX.as_secs() / 60);
             if !error.is_empty() {
                 found.push(("retrying", format!("its {kind} is retrying after an error: {error}")));
             } else if lag(job, clock, WallTime(now_ms)).is_some_and(|lag| lag > LAG_MAX) {
@@ -52,7 +52,7 @@ impl Summary {
         }
         // A standby has a job for each kind of data.
         found.dedup();
-        let is_following = !followers.is_empty() && followers.iter().all(|job| job.recoverable_ts > 0);
+        let is_following = !followers.is_empty() && followers.iter().all(|job| job.work.recoverable_ts().is_some());
         let is_starting =
             (!spec.is_standby && schedule.backup_started_ms == 0) || ((spec.is_standby || spec.is_continuous) && !is_following);
         let state = match found.first() {
@@ -122,8 +122,8 @@ fn unpack(reply: Reply) -> Arc<Backups> {
 
 #[cfg(test)]
 mod tests {
+    use pd::jobs::{Job, Log, Work};
     use proto::ferrite_agent::{Place, Spec};
-    use proto::ferrite_backup::Job;
 
     use super::*;
 
@@ -154,12 +154,13 @@ mod tests {
             ("/far/other", "full", 1000, "starting"),
         ] {
             let mut jobs = Jobs::default();
+            let log = Log {
+                recoverable_ts: base::Ts(1),
+                ..Log::default()
+            };
             jobs.running.push(Job {
-                kind: proto::jobs::CONTINUOUS_BACKUP.to_owned(),
-                subject: subject.to_owned(),
                 retrying: retrying.to_owned(),
-                recoverable_ts: 1,
-                ..Job::default()
+                ..Job::new(Work::Log(log), subject.to_owned(), Vec::new())
             });
             assert_eq!(
                 Summary::of(&schedule, &agents, &jobs, &ClockMap::default(), now_ms).state,

@@ -9,14 +9,13 @@ use futures::StreamExt;
 use pd::Handle;
 use pd::backups::age_ms_max;
 pub use pd::backups::without_keys;
+use pd::jobs::{Job, Jobs, Kind, RUNNING};
 use pd::role::{Role, Roles};
 use prometheus::core::Collector;
 use prometheus::{IntGauge, IntGaugeVec};
-use prost::Message;
 use proto::etcdserverpb::RangeRequest;
 use proto::ferrite_agent::Backups;
-use proto::ferrite_backup::{Job, StandbyCheckpoint};
-use proto::jobs::{FOLLOWERS, Jobs, RUNNING, STANDBY};
+use proto::ferrite_backup::StandbyCheckpoint;
 use proto::mvccpb::Event;
 use proto::mvccpb::event::EventType;
 use tracing::{info, warn};
@@ -79,30 +78,27 @@ static ROLE: LazyLock<IntGaugeVec> = LazyLock::new(|| {
 /// Returns the lag of a continuous backup or a standby: the age of the latest time that it can recover, or else its own age.
 /// `clock` is that of the cluster that stores the job.
 pub fn lag(job: &Job, clock: &ClockMap, now: WallTime) -> Option<Duration> {
-    let since = match job.recoverable_ts {
-        0 => clock.time_of_ms(job.started_ms),
-        _ if job.kind == STANDBY => standby_time(job, clock),
-        ts => clock.time_of(Ts(ts)),
+    let since = match (job.work.recoverable_ts(), job.work.standby()) {
+        (Ts(0), _) => clock.time_of_ms(job.started_ms),
+        (_, Some(state)) => standby_time(state, clock),
+        (ts, None) => clock.time_of(ts),
     };
-    (is_follower(job) && Role::of(job) != Role::Fenced).then(|| Duration::from_millis(now.0.saturating_sub(since.0)))
+    Kind::FOLLOWERS
+        .contains(&job.kind())
+        .then(|| Duration::from_millis(now.0.saturating_sub(since.0)))
 }
 
 /// Returns the time of the snapshot of the latest successful backup.
 pub fn last_backup_time(jobs: &Jobs, clock: &ClockMap) -> Option<WallTime> {
-    jobs.last_backup().map(|job| clock.time_of(Ts(job.snapshot_ts)))
+    jobs.last_backup().map(|job| clock.time_of(job.work.snapshot_ts()))
 }
 
 /// Returns the time of a standby's recovery point. Its timestamp is the source's, so `clock` does not apply to it.
-fn standby_time(job: &Job, clock: &ClockMap) -> WallTime {
-    let checkpoint = StandbyCheckpoint::decode(job.checkpoint.clone()).unwrap_or_default();
-    match checkpoint.source_time_ms {
-        0 => crate::migrate::standby_time(job, &checkpoint, clock),
+fn standby_time(state: &StandbyCheckpoint, clock: &ClockMap) -> WallTime {
+    match state.source_time_ms {
+        0 => crate::migrate::standby_time(state, clock),
         time_ms => WallTime(time_ms),
     }
-}
-
-fn is_follower(job: &Job) -> bool {
-    FOLLOWERS.contains(&job.kind.as_str())
 }
 
 /// Returns the jobs as this member knows them.
@@ -156,15 +152,15 @@ async fn update_metrics(handle: &Handle) -> Result<i64, pd::Error> {
     let (jobs, revision) = read_with_revision(handle).await?;
     let clock = clock_map(handle).await?;
     LAST_BACKUP.set(last_backup_time(&jobs, &clock).map_or(0, WallTime::seconds) as i64);
-    UNFINISHED.set(jobs.unfinished.iter().filter(|job| !is_follower(job)).count() as i64);
+    UNFINISHED.set(jobs.unfinished.iter().filter(|job| !job.kind().is_lasting()).count() as i64);
     let current = Roles::of(&jobs).of_cluster();
     for role in Role::ALL {
         ROLE.with_label_values(&[role.name()]).set((role == current).into());
     }
-    for kind in FOLLOWERS {
-        let of_kind = jobs.running.iter().chain(&jobs.unfinished).filter(|job| job.kind == kind);
+    for kind in Kind::FOLLOWERS {
+        let of_kind = jobs.running.iter().chain(&jobs.unfinished).filter(|job| job.kind() == kind);
         let highest = of_kind.filter_map(|job| lag(job, &clock, WallTime::now())).max();
-        LAG.with_label_values(&[kind])
+        LAG.with_label_values(&[kind.name()])
             .set(highest.unwrap_or_default().as_secs() as i64);
     }
     update_schedule_metrics(&*crate::backups::read(handle).await?, WallTime::now());
@@ -196,17 +192,24 @@ fn log(event: &Event, clock: &ClockMap) {
     let pair = if is_deleted { &event.prev_kv } else { &event.kv };
     let pair = pair.as_ref().filter(|pair| pair.key.starts_with(RUNNING.as_bytes()));
     let pair = pair.filter(|pair| is_deleted || pair.version == 1);
-    let Some(job) = pair.and_then(|pair| Job::decode(pair.value.clone()).ok()) else {
+    let Some(job) = pair.and_then(|pair| Job::decode(&pair.value)) else {
         return;
     };
     let [started, ended] = [job.started_ms, job.ended_ms].map(|ms| clock.time_of_ms(ms));
     let seconds = ended.0.saturating_sub(started.0) / 1000;
-    let Job { id, kind, subject, .. } = &job;
+    let (Job { id, subject, .. }, kind) = (&job, job.kind().name());
     match (is_deleted, job.ended_ms, job.error.as_str()) {
         (false, ..) => info!(id, kind, subject, "job started"),
-        (true, 0, _) => warn!(id, kind, subject, phase = job.phase, "job was interrupted"),
-        (true, _, "") if is_follower(&job) => info!(id, kind, subject, seconds, "job stopped"),
-        (true, _, "") => info!(id, kind, subject, seconds, snapshot_ts = job.snapshot_ts, "job succeeded"),
+        (true, 0, _) => warn!(id, kind, subject, phase = job.activity.name, "job was interrupted"),
+        (true, _, "") if job.kind().is_lasting() => info!(id, kind, subject, seconds, "job stopped"),
+        (true, _, "") => info!(
+            id,
+            kind,
+            subject,
+            seconds,
+            snapshot_ts = job.work.snapshot_ts().0,
+            "job succeeded"
+        ),
         (true, _, error) => warn!(id, kind, subject, seconds, error = without_keys(error), "job failed"),
     }
 }
@@ -214,7 +217,7 @@ fn log(event: &Event, clock: &ClockMap) {
 #[cfg(test)]
 mod tests {
     use base::clock_map::{Jump, JumpCause};
-    use proto::jobs::{BACKUP, CONTINUOUS_BACKUP};
+    use pd::jobs::{Log, Work};
 
     use super::*;
 
@@ -229,26 +232,31 @@ mod tests {
         }]);
         let ts = |seconds: u64| Ts::compose(seconds * 1000, 0).0;
         for (kind, recoverable_ts, source_time_ms, target_ts, expected) in [
-            (BACKUP, 0, 0, 0, None),
-            (CONTINUOUS_BACKUP, 0, 0, 0, Some(20)),
-            (CONTINUOUS_BACKUP, ts(3_707), 0, 0, Some(12)),
-            (STANDBY, ts(9_000), 115_000, ts(3_714), Some(5)),
+            (Kind::Backup, 0, 0, 0, None),
+            (Kind::Log, 0, 0, 0, Some(20)),
+            (Kind::Log, ts(3_707), 0, 0, Some(12)),
+            (Kind::Standby, ts(9_000), 115_000, ts(3_714), Some(5)),
             // Records of release 0.3.0.
-            (STANDBY, ts(107), 0, ts(3_707), Some(13)),
-            (STANDBY, ts(9_000), 0, ts(3_707), Some(12)),
-            (STANDBY, ts(117), 0, 0, Some(3)),
+            (Kind::Standby, ts(107), 0, ts(3_707), Some(13)),
+            (Kind::Standby, ts(9_000), 0, ts(3_707), Some(12)),
+            (Kind::Standby, ts(117), 0, 0, Some(3)),
         ] {
-            let checkpoint = StandbyCheckpoint {
-                source_time_ms,
-                target_ts,
-                ..StandbyCheckpoint::default()
+            let work = match kind {
+                Kind::Log => Work::Log(Log {
+                    recoverable_ts: Ts(recoverable_ts),
+                    ..Log::default()
+                }),
+                Kind::Standby => Work::Standby(Some(Box::new(StandbyCheckpoint {
+                    source_ts: recoverable_ts,
+                    source_time_ms,
+                    target_ts,
+                    ..StandbyCheckpoint::default()
+                }))),
+                _ => Work::backup(),
             };
             let job = Job {
-                kind: kind.to_owned(),
                 started_ms: 3_700_000,
-                recoverable_ts,
-                checkpoint: checkpoint.encode_to_vec().into(),
-                ..Job::default()
+                ..Job::new(work, String::new(), Vec::new())
             };
             let seconds = lag(&job, &clock, WallTime(120_000)).map(|lag| lag.as_secs());
             assert_eq!(seconds, expected, "{job:?}");

@@ -63,6 +63,7 @@ mod error;
 pub mod etcd;
 pub mod gc;
 pub mod injected_bugs;
+pub mod jobs;
 pub mod machine;
 pub mod metrics;
 mod migrate;

@@ -23,12 +23,11 @@ mod tests;
 use std::fmt;
 
 use base::{Ts, codec};
-use prost::Message;
-use proto::ferrite_backup::{Family, Job, Span, StandbyCheckpoint, SwitchoverCheckpoint};
-use proto::jobs::{Jobs, PROMOTE, STANDBY, SWITCHOVER};
+use proto::ferrite_backup::{Family, Span, StandbyCheckpoint};
 
 pub use self::point::{NoPoint, Point};
 pub use self::reasons::{Reason, ReasonKind};
+use crate::jobs::{FencePhase, Job, Jobs, Kind, Work};
 
 /// Of a primary's address in a message.
 const ADDRESS_CHARS_MAX: usize = 260;
@@ -37,7 +36,7 @@ const ADDRESS_CHARS_MAX: usize = 260;
 pub enum Role {
     /// Applications write the keys here.
     Primary,
-    /// A switchover has closed the keys. They keep their last state, which is valid at every time.
+    /// A switchover has closed the keys. They keep their last state.
     Fenced,
     /// Only a follower writes the keys, and they may hold part of a transaction. This lasts until a promotion has finished.
     Standby,
@@ -86,10 +85,12 @@ impl Role {
 
     /// Returns the role of a job's keys from when it has begun until it has succeeded or is removed.
     pub fn of(job: &Job) -> Role {
-        match job.kind.as_str() {
-            STANDBY if job.is_switched_over() => Role::Fenced,
-            STANDBY | PROMOTE => Role::Standby,
-            _ => Role::Primary,
+        match job.kind() {
+            Kind::Fence => Role::Fenced,
+            Kind::Standby | Kind::Promotion => Role::Standby,
+            Kind::Backup | Kind::Log | Kind::Restore | Kind::Flashback | Kind::Migration | Kind::Switchover | Kind::Unknown => {
+                Role::Primary
+            }
         }
     }
 
@@ -111,18 +112,20 @@ impl Roles {
         let mut entries = Vec::from_iter(begun.into_iter().filter_map(Entry::of));
         entries.sort_by_key(|Entry { span, .. }| (span.family, span.start.clone(), span.end.clone()));
         entries.dedup_by(|earlier, later| earlier.span == later.span);
-        for job in jobs
-            .running
-            .iter()
-            .chain(&jobs.unfinished)
-            .filter(|job| job.kind == SWITCHOVER)
-        {
-            let switchover = SwitchoverCheckpoint::decode(job.checkpoint.clone()).unwrap_or_default();
+        for job in jobs.running.iter().chain(&jobs.unfinished) {
+            let Work::Switchover { standby_ids } = &job.work else {
+                continue;
+            };
             for entry in entries.iter_mut().filter(|entry| entry.role == Role::Standby) {
-                entry.is_switching |= switchover.standby_ids.contains(&entry.state.id);
+                entry.is_switching |= standby_ids.contains(&entry.state.id);
             }
         }
-        let interrupted = jobs.unfinished.iter().filter(|job| job.kind == SWITCHOVER).cloned().collect();
+        let interrupted = jobs
+            .unfinished
+            .iter()
+            .filter(|job| job.kind() == Kind::Switchover)
+            .cloned()
+            .collect();
         Roles { entries, interrupted }
     }
 
@@ -162,7 +165,10 @@ impl Entry {
     pub fn of(job: &Job) -> Option<Entry> {
         let role = Some(Role::of(job)).filter(|role| *role != Role::Primary)?;
         let span = job.spans.first()?.clone();
-        let state = StandbyCheckpoint::decode(job.checkpoint.clone()).unwrap_or_default();
+        let (fence, mut state) = (job.work.fence(), job.work.standby().cloned().unwrap_or_default());
+        if let Some(fence) = fence {
+            (state.id, state.link) = (fence.standby_id.clone(), fence.link.clone());
+        }
         // A promotion has no subject, and fenced keys have no source.
         let named = job.subject.strip_prefix("cluster ").and_then(|id| id.parse().ok());
         Some(Entry {
@@ -173,8 +179,8 @@ impl Entry {
                 cluster_id: named.unwrap_or(state.source_cluster_id),
                 endpoints: state.link.clone().unwrap_or_default().endpoints,
             },
-            is_switching: role == Role::Fenced && (state.is_switching || Entry::is_incomplete_old_fence(job)),
-            final_ts: Some(Ts(job.snapshot_ts)).filter(|ts| role == Role::Fenced && ts.is_some()),
+            is_switching: fence.is_some_and(|fence| !matches!(fence.phase, FencePhase::HandedOver(_))),
+            final_ts: fence.and_then(|fence| fence.phase.final_ts()),
             state,
         })
     }

@@ -12,7 +12,7 @@ const LAYERS: [&[&str]; 10] = [
         "MemberId",
     ],
     &["error"],
-    &["agreed_time", "cluster", "tso"],
+    &["agreed_time", "cluster", "jobs", "tso"],
     &["gc", "schedule", "backups", "role"],
     &["request", "wire"],
     &["state"],

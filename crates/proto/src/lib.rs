@@ -9,7 +9,6 @@ pub mod batch;
 mod cause;
 pub mod error_code;
 pub mod identity;
-pub mod jobs;
 pub mod page;
 pub mod revocation;
 mod rpc;

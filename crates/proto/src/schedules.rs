@@ -3,16 +3,12 @@
 use std::fmt;
 use std::sync::LazyLock;
 
-use crate::ferrite_agent::{Agent, Backups, Outcome, Place, Report, Run, Schedule, Spec, TaskKind, Window};
-use crate::ferrite_backup::Job;
-use crate::jobs::{BACKUP, CONTINUOUS_BACKUP, STANDBY};
+use crate::ferrite_agent::{Agent, Outcome, Place, Report, Run, Schedule, Spec, TaskKind, Window};
 
-impl Backups {
-    /// The schedule whose work `job` does.
-    pub fn owner(&self, job: &Job) -> Option<&Schedule> {
-        self.schedules.iter().find(|schedule| schedule.owns(job))
-    }
-}
+/// The names of the kinds of work that a schedule gives to jobs.
+const BACKUP: &str = "backup";
+const CONTINUOUS_BACKUP: &str = "continuous-backup";
+const STANDBY: &str = "standby";
 
 impl Schedule {
     pub fn spec(&self) -> &Spec {
@@ -39,17 +35,6 @@ impl Schedule {
     pub fn location_of(&self, window: &Window) -> String {
         let location = format!("{}/{}", self.location().unwrap_or_default(), window.backup);
         location.trim_end_matches('/').to_owned()
-    }
-
-    /// Returns true if `job` does this schedule's work.
-    pub fn owns(&self, job: &Job) -> bool {
-        let rest = self.location().and_then(|location| job.subject.strip_prefix(&location));
-        match job.kind.as_str() {
-            BACKUP => rest.is_some_and(|rest| rest.starts_with('/')),
-            CONTINUOUS_BACKUP => self.spec().is_continuous && rest == Some(""),
-            STANDBY => self.spec().is_standby,
-            _ => false,
-        }
     }
 }
 

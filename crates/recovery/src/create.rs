@@ -22,9 +22,9 @@ use base::Ts;
 use base::level::gates;
 use futures::{StreamExt, stream};
 use parking_lot::Mutex;
-use prost::Message;
+use pd::jobs::{self, Work};
 use proto::error_code::ErrorCode;
-use proto::ferrite_backup::{self, Base, Family, Format, Manifest, RunningBackup};
+use proto::ferrite_backup::{Base, Family, Format, Manifest, RunningBackup};
 use storage::ApiVersion;
 
 use self::exporter::Contents;
@@ -112,18 +112,8 @@ pub async fn create(cluster: &Cluster, options: &CreateOptions, report: Report<'
     if is_resumed {
         job.resume().await?;
     }
-    let allowed = RunningBackup {
-        allows_partial_restores: job.can_be_whole,
-        isolates_keyspaces: job.can_be_whole && job.isolates_keyspaces,
-    };
-    let record = ferrite_backup::Job {
-        kind: proto::jobs::BACKUP.to_owned(),
-        subject: options.to.to_string(),
-        spans: job.header.spans.clone(),
-        checkpoint: allowed.encode_to_vec().into(),
-        ..ferrite_backup::Job::default()
-    };
-    Lease::hold_job(cluster, record, async |lease| {
+    let record = jobs::Job::new(job.work(), options.to.to_string(), job.header.spans.clone());
+    Lease::hold(cluster, record, async |lease| {
         let report = |progress: Progress| {
             lease.set_progress(progress);
             report(progress);
@@ -147,7 +137,7 @@ async fn run_until_readable(job: &mut Job<'_>, lease: &Lease<'_>, mut is_resumed
         } else {
             job.choose_first_snapshot().await?
         };
-        lease.set_snapshot_ts(Ts(job.header.snapshot_ts));
+        lease.advance(job.work());
         let has_snapshot = is_resumed && !raw::lacks_snapshot(&job.header);
         let reason = if has_snapshot && survey.is_restored_since(snapshot::oldest_ts(&job.header)) {
             "a restore has changed its keys since it started".to_owned()
@@ -224,6 +214,16 @@ async fn run<'a>(
 }
 
 impl<'a> Job<'a> {
+    fn work(&self) -> Work {
+        Work::Backup {
+            snapshot_ts: Ts(self.header.snapshot_ts),
+            allows: RunningBackup {
+                allows_partial_restores: self.can_be_whole,
+                isolates_keyspaces: self.can_be_whole && self.isolates_keyspaces,
+            },
+        }
+    }
+
     fn gc_hold(&self) -> GcHold<'a> {
         GcHold::new(
             self.cluster,
@@ -462,7 +462,7 @@ impl<'a> Job<'a> {
             *survey = Box::pin(self.read_raw_keys(is_resumed, report)).await?;
             (self.reads_journal, is_resumed) = (false, false);
             self.gc_hold().set(self.held_ts(), GC_HOLD_TTL).await?;
-            lease.set_snapshot_ts(Ts(self.header.snapshot_ts));
+            lease.advance(self.work());
         }
         self.release_journals().await;
         let contents = self.holding_gc(exporter::export_all(self, is_resumed, report)).await?;

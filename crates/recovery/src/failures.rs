@@ -4,8 +4,7 @@ use std::time::Duration;
 
 use backup::{Error, Location, Result, random_id};
 use base::runtime;
-use proto::ferrite_backup::Job;
-use proto::jobs::{BACKUP, CONTINUOUS_BACKUP};
+use pd::jobs::{Job, Kind, Work};
 
 use crate::lease::{self, shorten};
 use crate::metadata::Metadata;
@@ -19,8 +18,7 @@ const RECORD_TIMEOUT: Duration = Duration::from_secs(5);
 /// A backup or a continuous backup without a schedule. Nobody may read its output, so PD records its failure.
 pub struct Command<'a> {
     pub site: &'a Site,
-    /// One of the constants in `proto::jobs`.
-    pub kind: &'a str,
+    pub work: Work,
     /// As the operator has written it, so it may be invalid.
     pub url: &'a str,
     /// `None` if it is invalid.
@@ -31,7 +29,7 @@ impl Command<'_> {
     /// Records `outcome` if it is a failure and PD responds. A backup with an incomplete keyspace has `Ok(false)`.
     pub async fn record(&self, outcome: Result<bool, &(dyn std::error::Error + 'static)>) {
         let error = match outcome {
-            Ok(false) if self.kind == BACKUP => INCOMPLETE.to_owned(),
+            Ok(false) if self.work.kind() == Kind::Backup => INCOMPLETE.to_owned(),
             Ok(_) => return,
             Err(error) => match error.downcast_ref() {
                 Some(Error::Client(client::Error::PdUnreachable { .. })) => return,
@@ -44,7 +42,7 @@ impl Command<'_> {
         let attempt = async {
             record(
                 &self.site.connect().await?,
-                self.kind,
+                self.work.clone(),
                 subject,
                 self.selection.as_ref(),
                 error,
@@ -71,24 +69,20 @@ pub(crate) fn sanitize(text: &str) -> String {
 }
 
 /// Records why a command has failed, possibly before it became a job. `error` must contain no keys, values or credentials.
-async fn record(cluster: &Cluster, kind: &str, subject: String, selection: Option<&Selection>, error: String) -> Result<()> {
+async fn record(cluster: &Cluster, work: Work, subject: String, selection: Option<&Selection>, error: String) -> Result<()> {
     let (jobs, now_ms) = (lease::list(cluster).await?, cluster.timestamp().await?.physical_ms());
-    let is_same = |job: &Job| job.kind == kind && job.subject == subject;
+    let is_same = |job: &Job| job.kind() == work.kind() && job.subject == subject;
     // A follower that has once started is reported by its own record.
-    if kind == CONTINUOUS_BACKUP && jobs.running.iter().chain(&jobs.unfinished).any(is_same) {
+    if work.kind() == Kind::Log && jobs.running.iter().chain(&jobs.unfinished).any(is_same) {
         return Ok(());
     }
     let started = jobs.failed.into_iter().find(|job| is_same(job) && job.ended_ms == 0);
     let keyspaces = Metadata::of_cluster(cluster).await?.keyspaces;
+    let spans = selection.and_then(|keys| keys.spans(cluster.api, &keyspaces).ok());
     let mut job = started.unwrap_or_else(|| Job {
         id: random_id(),
-        kind: kind.to_owned(),
-        subject,
-        spans: selection
-            .and_then(|keys| keys.spans(cluster.api, &keyspaces).ok())
-            .unwrap_or_default(),
         started_ms: now_ms,
-        ..Job::default()
+        ..Job::new(work, subject, spans.unwrap_or_default())
     });
     (job.ended_ms, job.error) = (now_ms, shorten(Some(error)));
     lease::failed::store(cluster, &job).await

@@ -18,10 +18,8 @@ use std::time::Duration;
 use backup::remote::retry;
 use backup::{Coverage, Error, Progress, Report, Result};
 use base::Ts;
-use bytes::Bytes;
-use prost::Message;
-use proto::ferrite_backup::{Family, FlashbackCheckpoint, Job, Span};
-use proto::jobs::FLASHBACK;
+use pd::jobs::{FlashbackPhase as Phase, Job, Kind, Work};
+use proto::ferrite_backup::{Family, Span};
 use storage::ApiVersion;
 use txn::flashback::Flashback;
 
@@ -79,8 +77,8 @@ pub async fn plan_flashback(cluster: &Cluster, selection: &Selection, to_ts: Ts,
     let target = Target::select(cluster, selection).await?;
     let interrupted = target.check(to_ts).await?;
     // A closed region serves no later read.
-    let now = match interrupted {
-        Some(saved) => Ts(saved.start_ts),
+    let now = match interrupted.start_ts() {
+        Some(start_ts) => start_ts,
         None => cluster.timestamp().await?,
     };
     let [then, now] = target.regions(report).checksums("compare", [to_ts, now]).await?;
@@ -90,7 +88,7 @@ pub async fn plan_flashback(cluster: &Cluster, selection: &Selection, to_ts: Ts,
         pairs_then: then.pairs,
         pairs_now: now.pairs,
         has_changed: then != now,
-        resumes: interrupted.is_some(),
+        resumes: interrupted != Phase::Open,
     })
 }
 
@@ -107,7 +105,7 @@ pub async fn flashback(
     let target = Target::select(cluster, selection).await?;
     let (subject, ended) = (format!("--to-time {to_ts}"), Cell::new(None));
     let run = async |lease: &Lease<'_>| target.run(lease, to_ts, &ended, report, warn).await;
-    let outcome = Lease::hold(cluster, FLASHBACK, subject, target.spans().to_vec(), run).await;
+    let outcome = Lease::hold(cluster, target.job(subject), run).await;
     match ended.get() {
         Some(Ended::Verified(start_ts)) if outcome.is_ok() => _ = target.barrier(start_ts).release().await,
         Some(Ended::Reopened(start_ts)) => target.forget(start_ts).await?,
@@ -122,7 +120,7 @@ pub async fn flashback(
 pub async fn cancel_flashback(cluster: &Cluster, selection: &Selection, report: Report<'_>) -> Result<u64> {
     let target = Target::select(cluster, selection).await?;
     let cancel = async |lease: &Lease<'_>| target.cancel(lease, report).await;
-    Lease::hold(cluster, FLASHBACK, "--cancel".to_owned(), target.spans().to_vec(), cancel).await
+    Lease::hold(cluster, target.job("--cancel".to_owned()), cancel).await
 }
 
 impl<'a> Target<'a> {
@@ -141,20 +139,24 @@ impl<'a> Target<'a> {
         })
     }
 
-    /// Checks that the flashback can finish. Returns the checkpoint of the interrupted run that it continues, if there is one.
-    async fn check(&self, to_ts: Ts) -> Result<Option<FlashbackCheckpoint>> {
+    fn job(&self, subject: String) -> Job {
+        let (to_ts, phase) = (Ts(0), Phase::Open);
+        Job::new(Work::Flashback { to_ts, phase }, subject, self.spans().to_vec())
+    }
+
+    /// Checks that the flashback can finish. Returns the phase in which an interrupted run has left the keys.
+    async fn check(&self, to_ts: Ts) -> Result<Phase> {
         let cluster = self.cluster;
         let earlier = lease::unfinished(cluster, self.spans()).await?;
-        let is_in_the_way = |job: &&Job| match job.kind.as_str() {
-            FLASHBACK => checkpoint(job).is_some() && (job.spans != self.spans() || job.snapshot_ts != to_ts.0),
-            _ => true,
-        };
+        let is_other = |job: &Job| job.spans != self.spans() || job.work.snapshot_ts() != to_ts;
+        let is_in_the_way = |job: &&Job| job.kind() != Kind::Flashback || (phase_of(job) != Phase::Open && is_other(job));
         if let Some(job) = earlier.iter().find(is_in_the_way) {
             return Err(self.unfinished(job));
         }
         // A crash while one run takes over from another leaves both records.
-        if let Some(saved) = earlier.iter().filter_map(checkpoint).max_by_key(|saved| saved.commit_ts) {
-            return Ok(Some(saved));
+        let closed = earlier.iter().map(phase_of).filter(|phase| *phase != Phase::Open);
+        if let Some(phase) = closed.max_by_key(|phase| phase.commit_ts()) {
+            return Ok(phase);
         }
         self.check_time(to_ts).await?;
         let regions = self.regions(&|_| {});
@@ -164,7 +166,7 @@ impl<'a> Target<'a> {
         regions.check_space(&stores).await?;
         match self.find_obstacle(to_ts).await? {
             Some(reason) => Err(Error::Flashback(reason)),
-            None => Ok(None),
+            None => Ok(Phase::Open),
         }
     }
 
@@ -198,68 +200,63 @@ impl<'a> Target<'a> {
         warn: &dyn Fn(&Error),
     ) -> Result<FlashbackOutcome> {
         let interrupted = self.check(to_ts).await?;
-        let mut saved = match interrupted {
-            Some(saved) => saved,
+        let (start_ts, phase) = match interrupted.start_ts() {
+            Some(start_ts) => (start_ts, interrupted),
             None => {
                 let start_ts = self.cluster.timestamp().await?;
                 self.barrier(start_ts).set(to_ts, BARRIER_TTL).await?;
-                FlashbackCheckpoint {
-                    start_ts: start_ts.0,
-                    commit_ts: 0,
-                }
+                (start_ts, Phase::Closing { start_ts })
             }
         };
-        begin(lease, to_ts, saved).await?;
+        lease.advance(Work::Flashback { to_ts, phase });
+        lease.begin().await?;
         let report = |progress: Progress| {
             lease.set_progress(progress);
             report(progress);
         };
-        let start_ts = Ts(saved.start_ts);
-        if let Some(reason) = self.close(lease, to_ts, &mut saved, &report).await.map_err(partial)? {
-            ended.set(Some(Ended::Reopened(start_ts)));
-            return Err(Error::Flashback(reason));
-        }
+        self.barrier(start_ts).set(to_ts, GcHold::FOREVER).await.map_err(partial)?;
+        let commit_ts = match phase.commit_ts() {
+            Some(commit_ts) => commit_ts,
+            None => self
+                .close(lease, to_ts, start_ts, &report)
+                .await
+                .map_err(partial)?
+                .map_err(|reason| {
+                    ended.set(Some(Ended::Reopened(start_ts)));
+                    Error::Flashback(reason)
+                })?,
+        };
         let flashback = Flashback {
             to_ts,
             start_ts,
-            commit_ts: Ts(saved.commit_ts),
+            commit_ts,
         };
         self.regions(&report).revert(lease, flashback, warn).await.map_err(partial)?;
         let verified_pairs = self.verify(lease, flashback, &report).await?;
         ended.set(Some(Ended::Verified(start_ts)));
         Ok(FlashbackOutcome {
             target: self.coverage.clone(),
-            undo_ts: Ts(saved.commit_ts - 1),
-            commit_ts: flashback.commit_ts,
+            undo_ts: Ts(commit_ts.0 - 1),
+            commit_ts,
             verified_pairs,
-            resumed: interrupted.is_some(),
+            resumed: interrupted != Phase::Open,
         })
     }
 
-    /// Closes all regions and stores a `commit_ts`, unless `saved` has one. If an obstacle has appeared since the first check,
-    /// reopens them and returns it.
-    async fn close(
-        &self,
-        lease: &Lease<'_>,
-        to_ts: Ts,
-        saved: &mut FlashbackCheckpoint,
-        report: Report<'_>,
-    ) -> Result<Option<String>> {
-        let start_ts = Ts(saved.start_ts);
-        let (regions, barrier) = (self.regions(report), self.barrier(start_ts));
-        barrier.set(to_ts, GcHold::FOREVER).await?;
-        if saved.commit_ts != 0 {
-            return Ok(None);
-        }
+    /// Closes all regions, and stores and returns the `commit_ts`. If an obstacle has appeared since the first check, reopens them
+    /// and returns that.
+    async fn close(&self, lease: &Lease<'_>, to_ts: Ts, start_ts: Ts, report: Report<'_>) -> Result<Result<Ts, String>> {
+        let regions = self.regions(report);
         regions.prepare(lease, to_ts, start_ts).await?;
         if let Some(reason) = self.find_obstacle(to_ts).await? {
             regions.reopen(lease, Some(start_ts)).await?;
-            barrier.set(to_ts, BARRIER_TTL).await?;
-            return Ok(Some(reason));
+            self.barrier(start_ts).set(to_ts, BARRIER_TTL).await?;
+            return Ok(Err(reason));
         }
-        saved.commit_ts = self.cluster.timestamp().await?.0;
-        lease.set_checkpoint(saved.encode_to_vec().into());
-        lease.save().await.map(|()| None)
+        let commit_ts = self.cluster.timestamp().await?;
+        let phase = Phase::Reverting { start_ts, commit_ts };
+        lease.advance(Work::Flashback { to_ts, phase });
+        lease.save().await.map(|()| Ok(commit_ts))
     }
 
     /// Returns the number of verified pairs.
@@ -282,14 +279,15 @@ impl<'a> Target<'a> {
         barrier.set(flashback.to_ts, BARRIER_TTL).await.map_err(partial)?;
         if verdict.is_err() {
             // All regions are open, so there is nothing to resume.
-            lease.set_checkpoint(Bytes::new());
+            let (to_ts, phase) = (flashback.to_ts, Phase::Open);
+            lease.advance(Work::Flashback { to_ts, phase });
         }
         verdict
     }
 
     /// Deletes the record and the barrier of a flashback that has changed nothing.
     async fn forget(&self, start_ts: Ts) -> Result<()> {
-        let is_own = |job: &Job| checkpoint(job).is_some_and(|saved| saved.start_ts == start_ts.0 && saved.commit_ts == 0);
+        let is_own = |job: &Job| phase_of(job) == Phase::Closing { start_ts };
         if let Some(job) = lease::unfinished(self.cluster, self.spans()).await?.into_iter().find(is_own)
             // A repeated command may have taken the record over, and been killed with closed regions.
             && job.ended_ms != 0
@@ -303,17 +301,18 @@ impl<'a> Target<'a> {
     async fn cancel(&self, lease: &Lease<'_>, report: Report<'_>) -> Result<u64> {
         let mut recorded = None;
         for job in lease.predecessors().await? {
-            match checkpoint(&job) {
-                None => {}
-                Some(saved) if saved.commit_ts == 0 && job.spans == self.spans() => recorded = Some((Ts(job.snapshot_ts), saved)),
-                Some(_) => return Err(self.unfinished(&job)),
+            match phase_of(&job) {
+                Phase::Open => {}
+                Phase::Closing { .. } if job.spans == self.spans() => recorded = Some(job),
+                _ => return Err(self.unfinished(&job)),
             }
         }
+        let own = recorded.as_ref().and_then(|job| phase_of(job).start_ts());
         // Taking the record over stops the earlier command, in case it is only paused.
-        if let Some((to_ts, saved)) = recorded {
-            begin(lease, to_ts, saved).await?;
+        if let Some(job) = recorded {
+            lease.advance(job.work);
+            lease.begin().await?;
         }
-        let own = recorded.map(|(_, saved)| Ts(saved.start_ts));
         let reopened = self.regions(report).reopen(lease, own).await?;
         for start_ts in reopened.keys().copied().chain(own) {
             self.barrier(start_ts).release().await?;
@@ -323,14 +322,14 @@ impl<'a> Target<'a> {
 
     /// Describes an unfinished job that is in the way, and how to end it.
     fn unfinished(&self, job: &Job) -> Error {
-        let repeat = format!("repeat it on those keys with --to-time {}", job.snapshot_ts);
-        let advice = match checkpoint(job) {
-            Some(FlashbackCheckpoint { commit_ts: 0, .. }) => format!("{repeat}, or with --cancel"),
-            Some(_) => format!("it has begun to change keys, so {repeat}"),
-            None => "repeat its command, or see `ferrite ctl job remove`".to_owned(),
+        let repeat = format!("repeat it on those keys with --to-time {}", job.work.snapshot_ts());
+        let advice = match phase_of(job) {
+            Phase::Closing { .. } => format!("{repeat}, or with --cancel"),
+            Phase::Reverting { .. } => format!("it has begun to change keys, so {repeat}"),
+            Phase::Open => "repeat its command, or see `ferrite ctl job remove`".to_owned(),
         };
         let keys = Coverage::of(self.cluster.api, &job.spans);
-        Error::Unfinished(format!("{} job {} on {keys} is unfinished; {advice}", job.kind, job.id))
+        Error::Unfinished(format!("{} job {} on {keys} is unfinished; {advice}", job.kind(), job.id))
     }
 
     fn spans(&self) -> &[Span] {
@@ -351,16 +350,12 @@ impl<'a> Target<'a> {
     }
 }
 
-async fn begin(lease: &Lease<'_>, to_ts: Ts, checkpoint: FlashbackCheckpoint) -> Result<()> {
-    lease.set_snapshot_ts(to_ts);
-    lease.set_checkpoint(checkpoint.encode_to_vec().into());
-    lease.begin().await
-}
-
-/// Returns the checkpoint of a flashback job that may have left regions closed.
-fn checkpoint(job: &Job) -> Option<FlashbackCheckpoint> {
-    let saved = FlashbackCheckpoint::decode(job.checkpoint.clone()).ok()?;
-    (job.kind == FLASHBACK && saved.start_ts != 0).then_some(saved)
+/// Only a flashback closes regions.
+fn phase_of(job: &Job) -> Phase {
+    match job.work {
+        Work::Flashback { phase, .. } => phase,
+        _ => Phase::Open,
+    }
 }
 
 /// Wraps an error after which regions may be closed.

@@ -17,7 +17,8 @@ use std::time::Duration;
 
 use backup::{Coverage, Error, Location, Report, Result};
 use base::{Ts, runtime};
-use proto::ferrite_backup::{Family, Job, LogHeader};
+use pd::jobs::{self, Job, Work};
+use proto::ferrite_backup::{Family, LogHeader};
 
 use self::destination::Destination;
 use self::divided::Division;
@@ -56,6 +57,7 @@ pub enum Notice {
     Restoring,
     /// These keys are a standby, so the log has a gap for them.
     Standby(Coverage),
+    Fenced(Coverage),
     /// Some keys are copied again, because of this cause.
     Copying(String),
     /// The number of processes that read one kind of data has changed.
@@ -115,17 +117,15 @@ impl Follower<'_> {
                 standby::check(self.cluster, span).await?;
             }
         }
-        let job = Job {
-            kind: proto::jobs::CONTINUOUS_BACKUP.to_owned(),
-            subject: self.options.to.to_string(),
-            spans: destination.header.spans.clone(),
-            log_id: log_id.unwrap_or_default(),
-            log_place: place_of(&self.options.to),
-            ..Job::default()
+        let log = jobs::Log {
+            id: log_id.unwrap_or_default(),
+            place: place_of(&self.options.to),
+            recoverable_ts: Ts(0),
         };
+        let job = Job::new(Work::Log(log), self.options.to.to_string(), destination.header.spans.clone());
         let outcome = Outcome::default();
         let is_drained = loop {
-            let attempt = Lease::hold_job(self.cluster, job.clone(), async |lease| {
+            let attempt = Lease::hold(self.cluster, job.clone(), async |lease| {
                 let session = Session::new(self, division, &destination, lease, &outcome);
                 self.stop.drain(self.cluster.pd(), session.run()).await
             });
@@ -182,6 +182,9 @@ impl fmt::Display for Notice {
             Notice::Restoring => "warning: a restore of followed keys is unfinished; the lag grows until it has ended".to_owned(),
             Notice::Standby(keys) => {
                 format!("warning: {keys} are a standby, so the log has a gap for them until their promotion")
+            }
+            Notice::Fenced(keys) => {
+                format!("warning: a switchover has moved {keys} to another cluster, so the log has none of their later writes")
             }
             Notice::Copying(cause) => {
                 format!("warning: copying keys again because of {cause}; `ferrite ctl backup list` shows their gap")

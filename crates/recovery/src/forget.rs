@@ -3,11 +3,11 @@
 //! In that order, a command that is killed leaves the record, and its repetition finds the job again. A recovery of PD loses the
 //! records but not the stores' state, so [`LostJobs`] finds what no record refers to.
 
-use backup::{Coverage, Error, Result, span};
+use backup::{Coverage, Result, span};
 use base::Ts;
+use pd::jobs::{Job, Kind};
 use pd::role::Role;
-use proto::ferrite_backup::{Family, Job, Span};
-use proto::jobs::{RESTORE, STANDBY};
+use proto::ferrite_backup::{Family, Span};
 
 use crate::breaks::{self, Break, History, Holder};
 use crate::metadata::Metadata;
@@ -38,8 +38,8 @@ pub async fn forget(cluster: &Connections, job: &Job) -> Result<bool> {
     let is_unfinished = jobs.unfinished.iter().any(|other| other.id == job.id);
     if let Some(claim) = Claim::of(job).filter(|_| is_unfinished) {
         let takes_over = |other: &Job| Claim::of(other) == Some(claim) && span::overlap(&other.spans, &job.spans);
-        if let Some(Job { kind, subject, .. }) = jobs.running.into_iter().find(takes_over) {
-            return Err(Error::Busy { kind, subject });
+        if let Some(other) = jobs.running.into_iter().find(takes_over) {
+            return Err(lease::busy(other));
         }
         jobs.unfinished.retain(|other| other.id != job.id);
         let own = claim.unrecorded(job.spans.clone(), &jobs.unfinished);
@@ -68,10 +68,14 @@ impl LostJobs {
     }
 
     /// Returns the kind of each job, its keys, and whether those are transactional.
-    pub fn describe(&self, cluster: &Cluster) -> Vec<(&'static str, Coverage, bool)> {
+    pub fn describe(&self, cluster: &Cluster) -> Vec<(Kind, Coverage, bool)> {
         let mut rows = Vec::new();
         for (claim, held, _) in &self.claims {
-            let kind = if *claim == Claim::Fence { STANDBY } else { RESTORE };
+            let kind = if *claim == Claim::Fence {
+                Kind::Standby
+            } else {
+                Kind::Restore
+            };
             let row = |span: &Span| (kind, Coverage::of_any(cluster.api, span), is_txn(span));
             rows.extend(held.iter().map(row));
         }
@@ -89,8 +93,8 @@ impl LostJobs {
 
 impl Claim {
     pub fn of(job: &Job) -> Option<Claim> {
-        match job.kind.as_str() {
-            RESTORE => Some(Claim::OpenRestore),
+        match job.kind() {
+            Kind::Restore => Some(Claim::OpenRestore),
             _ => (Role::of(job) != Role::Primary).then_some(Claim::Fence),
         }
     }
@@ -143,7 +147,7 @@ fn is_txn(span: &Span) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use proto::jobs::PROMOTE;
+    use pd::jobs::Work;
 
     use super::*;
 
@@ -158,15 +162,11 @@ mod tests {
 
     #[test]
     fn a_claim_stays_where_another_job_of_its_kind_has_a_record() {
-        let job = |kind: &str, family, text| Job {
-            kind: kind.to_owned(),
-            spans: vec![span(family, text)],
-            ..Job::default()
-        };
+        let job = |work, family, text| Job::new(work, String::new(), vec![span(family, text)]);
         let jobs = [
-            job(RESTORE, Family::Txn, "c-e"),
-            job(RESTORE, Family::RawWrite, "x-"),
-            job(PROMOTE, Family::Txn, "-b"),
+            job(Work::restore(Ts(1)), Family::Txn, "c-e"),
+            job(Work::restore(Ts(1)), Family::RawWrite, "x-"),
+            job(Work::Promotion(None), Family::Txn, "-b"),
         ];
         let spans = vec![span(Family::Txn, "a-"), span(Family::RawDefault, "a-")];
         assert_eq!(

@@ -1,4 +1,4 @@
-//! [`Lease`]: a job's exclusive right to key ranges, and its record in PD's etcd store. [`proto::jobs`] lists the keys.
+//! [`Lease`]: a job's exclusive right to key ranges, and its record in PD's etcd store. [`pd::jobs`] describes the record.
 //!
 //! A job goes through these steps:
 //!
@@ -8,22 +8,25 @@
 //! 3. **End.** Success deletes the unfinished record. After a failure or a crash, `ferrite ctl status` reports it. A job
 //!    that follows a feed never finishes, so its record stays.
 //!
-//! The lease does not block clients; a job [closes](crate::breaks::close) its keys for that. A job calls [`Lease::check`] before each change, so that it
-//! stops after a long pause, and it ends by verifying its result.
+//! Only the holder writes the record, in transactions that require its lease. [`Lease::advance`] is the only way to another phase.
+//!
+//! The lease does not block clients; a job [closes](crate::breaks::close) its keys for that. A job calls [`Lease::check`] before
+//! each change, so that it stops after a long pause, and it ends by verifying its result.
 //!
 //! An expired lease is taken again only if no other job can have changed the keys meanwhile. A job that has begun knows that
 //! because its unfinished record still exists. Any other job looks for records that are newer than its first lease.
 
+mod conflicts;
 pub mod failed;
 
 use std::time::Duration;
 
 use backup::{Error, Progress, Result, random_id, redact_urls, span};
-use base::{MonoTime, Timings, Ts, runtime};
+use base::{MonoTime, Timings, runtime};
 use bytes::Bytes;
 use parking_lot::Mutex;
+use pd::jobs::{Activity, Job, Jobs, Kind, Log, RUNNING, SUCCEEDED, UNFINISHED, Work};
 use pd::role::{Entry, Role, Roles};
-use prost::Message;
 use proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use proto::etcdserverpb::kv_client::KvClient;
 use proto::etcdserverpb::lease_client::LeaseClient;
@@ -31,14 +34,12 @@ use proto::etcdserverpb::request_op::Request as Op;
 use proto::etcdserverpb::{
     Compare, DeleteRangeRequest, LeaseGrantRequest, LeaseKeepAliveRequest, LeaseRevokeRequest, PutRequest, RequestOp, TxnRequest,
 };
-use proto::ferrite_backup::{Job, RunningBackup, Span};
-use proto::jobs::{
-    BACKUP, CONTINUOUS_BACKUP, FOLLOWERS, Jobs, MIGRATE, PROMOTE, RESTORE, RUNNING, STANDBY, SUCCEEDED, SWITCHOVER, UNFINISHED,
-};
+use proto::ferrite_backup::Span;
 use proto::mvccpb::KeyValue;
 use tokio::sync::Semaphore;
 use tonic::{Code, Response};
 
+use self::conflicts::{conflict, is_same_log};
 use crate::Connections;
 use crate::gc_hold::{GcHold, Scope};
 
@@ -68,36 +69,16 @@ struct State {
 }
 
 impl<'a> Lease<'a> {
-    /// Runs `work` as a job on `spans`, and records its result. Fails with [`Error::Busy`] if a conflicting job is running.
+    /// Holds the lease of `job` during `run`, and records the result. Fails with [`Error::Busy`] if a conflicting job is running.
     pub async fn hold<T, E>(
         connections: &'a Connections,
-        kind: &str,
-        subject: String,
-        spans: Vec<Span>,
-        work: impl AsyncFnOnce(&Lease<'a>) -> Result<T, E>,
-    ) -> Result<T, E>
-    where
-        E: From<Error> + Describe,
-    {
-        let job = Job {
-            kind: kind.to_owned(),
-            subject,
-            spans,
-            ..Job::default()
-        };
-        Lease::hold_job(connections, job, work).await
-    }
-
-    /// Like [`Lease::hold`], for a job whose record needs more fields from the start.
-    pub(crate) async fn hold_job<T, E>(
-        connections: &'a Connections,
         job: Job,
-        work: impl AsyncFnOnce(&Lease<'a>) -> Result<T, E>,
+        run: impl AsyncFnOnce(&Lease<'a>) -> Result<T, E>,
     ) -> Result<T, E>
     where
         E: From<Error> + Describe,
     {
-        if changes_data(&job) && Role::of(&job) == Role::Primary {
+        if job.kind().changes_data() && Role::of(&job) == Role::Primary {
             // `begin` decides this. Checking first names the primary, instead of advising to stop its follower.
             let mut holders = recorded(connections).await?.unfinished;
             holders.retain(|other| span::overlap(&other.spans, &job.spans));
@@ -124,7 +105,7 @@ impl<'a> Lease<'a> {
         let outcome = tokio::select! {
             biased;
             error = Box::pin(lease.keep_alive()) => Err(error.into()),
-            outcome = Box::pin(work(&lease)) => outcome,
+            outcome = Box::pin(run(&lease)) => outcome,
         };
         let recorded = lease.end(outcome.as_ref().err().map(E::describe)).await;
         outcome.and_then(|value| Ok(recorded.map(|()| value)?))
@@ -134,17 +115,17 @@ impl<'a> Lease<'a> {
     /// returns the stopped followers of its log.
     pub async fn predecessors(&self) -> Result<Vec<Job>> {
         let job = self.state.lock().job.clone();
-        if job.kind != CONTINUOUS_BACKUP {
+        if job.kind() != Kind::Log {
             return unfinished(self.connections, &job.spans).await;
         }
         let mut jobs = list(self.connections).await?.unfinished;
-        jobs.retain(|other| other.kind == job.kind && is_same_log(&job, other) && span::overlap(&other.spans, &job.spans));
+        jobs.retain(|other| is_same_log(&job, other) && span::overlap(&other.spans, &job.spans));
         Ok(jobs)
     }
 
     /// Records which log a continuous backup writes. Fails with [`Error::Busy`] if another running job writes it too.
     pub(crate) async fn claim_log(&self, id: &str) -> Result<()> {
-        self.update(|job| id.clone_into(&mut job.log_id));
+        self.advance_log(|log| id.clone_into(&mut log.id));
         self.save().await?;
         let job = self.state.lock().job.clone();
         match list(self.connections)
@@ -153,7 +134,7 @@ impl<'a> Lease<'a> {
             .into_iter()
             .find(|other| conflict(&job, other))
         {
-            Some(Job { kind, subject, .. }) => Err(Error::Busy { kind, subject }),
+            Some(other) => Err(busy(other)),
             None => Ok(()),
         }
     }
@@ -169,7 +150,7 @@ impl<'a> Lease<'a> {
         let predecessors = self.predecessors().await?;
         let job = self.state.lock().job.clone();
         // Only a flashback can take over from one, because its regions are closed.
-        let is_flashback = |job: &Job| job.kind == proto::jobs::FLASHBACK && !job.checkpoint.is_empty();
+        let is_flashback = |job: &Job| matches!(job.work, Work::Flashback { phase, .. } if phase.start_ts().is_some());
         if let Some(Job { id, .. }) = predecessors
             .iter()
             .find(|earlier| is_flashback(earlier) && !is_flashback(&job))
@@ -183,7 +164,7 @@ impl<'a> Lease<'a> {
         if Role::of(&job) == Role::Primary {
             check_no_recovery_point(&predecessors)?;
         }
-        let resolved = self.resolved_failures(job.kind == CONTINUOUS_BACKUP).await?;
+        let resolved = self.resolved_failures(job.kind() == Kind::Log).await?;
         self.write(|job| [vec![put(UNFINISHED, &job.id, job, 0)], resolved.clone()].concat())
             .await?;
         self.state.lock().has_begun = true;
@@ -195,7 +176,7 @@ impl<'a> Lease<'a> {
                 // The rest of its keys stays partly written. The new id stops the earlier command, in case it is only paused.
                 let rest = Job {
                     id: random_id(),
-                    checkpoint: Bytes::new(),
+                    work: earlier.work.clone().superseded(),
                     gc_barrier: String::new(),
                     ..earlier
                 };
@@ -230,26 +211,27 @@ impl<'a> Lease<'a> {
         Ok(self.state.lock().valid_until.since(runtime::now()))
     }
 
-    /// Like the other setters, this takes effect in PD within seconds, or at [`Lease::save`].
-    pub fn set_progress(&self, progress: Progress) {
-        self.update(|job| (job.phase, job.done, job.total) = (progress.phase.to_owned(), progress.done, progress.total));
+    /// Moves the job to another phase or checkpoint. Like the setters, this takes effect in PD within seconds, or at
+    /// [`Lease::save`].
+    pub fn advance(&self, next: Work) {
+        self.update(|job| {
+            assert!(job.work.leads_to(&next), "a {} job cannot make this transition", job.kind());
+            job.work = next;
+        });
     }
 
-    pub fn set_snapshot_ts(&self, ts: Ts) {
-        self.update(|job| job.snapshot_ts = ts.0);
+    /// Like [`Lease::advance`], for a continuous backup.
+    pub(crate) fn advance_log(&self, change: impl FnOnce(&mut Log)) {
+        let Work::Log(mut log) = self.state.lock().job.work.clone() else {
+            unreachable!("only a continuous backup has a log")
+        };
+        change(&mut log);
+        self.advance(Work::Log(log));
     }
 
-    /// Records where the log is that a restore replays.
-    pub(crate) fn set_log_place(&self, place: u64) {
-        self.update(|job| job.log_place = place);
-    }
-
-    pub fn set_checkpoint(&self, checkpoint: Bytes) {
-        self.update(|job| job.checkpoint = checkpoint);
-    }
-
-    pub fn set_recoverable_ts(&self, ts: Ts) {
-        self.update(|job| job.recoverable_ts = ts.0);
+    pub fn set_progress(&self, Progress { phase, done, total, .. }: Progress) {
+        let name = phase.to_owned();
+        self.update(|job| job.activity = Activity { name, done, total });
     }
 
     /// Reports the error after which a follower retries, or `None` once it works again. Take the text from [`Describe`].
@@ -305,13 +287,13 @@ impl<'a> Lease<'a> {
             }
             // Waiting is only for a killed command. Running right after a live one would replace the result that it reports.
             let mut records = jobs.running.iter().chain(&jobs.succeeded);
-            if let Some(Job { kind, subject, .. }) = awaited.take_if(|old| records.any(|new| new.id == old.id && new != old)) {
-                return Err(Error::Busy { kind, subject });
+            if let Some(other) = awaited.take_if(|old| records.any(|new| new.id == old.id && new != old)) {
+                return Err(busy(other));
             }
             awaited = jobs.running.into_iter().find(|other| conflict(&job, other));
             match awaited.clone() {
                 Some(_) if has_begun => return Err(Error::LeaseLost),
-                Some(Job { kind, subject, .. }) if runtime::now() >= deadline => return Err(Error::Busy { kind, subject }),
+                Some(other) if runtime::now() >= deadline => return Err(busy(other)),
                 Some(_) => {}
                 None if self.try_register(&job, revision).await? => return Ok(()),
                 None => {}
@@ -408,13 +390,17 @@ impl<'a> Lease<'a> {
     async fn end(&self, error: Option<String>) -> Result<()> {
         let (ended_ms, has_failed) = (now_ms(self.connections).await?, error.is_some());
         self.update(|job| (job.ended_ms, job.error, job.retrying) = (ended_ms, shorten(error), String::new()));
-        let is_backup = self.state.lock().job.kind == BACKUP;
+        let is_backup = self.state.lock().job.kind() == Kind::Backup;
         let resolved = self.resolved_failures(is_backup && !has_failed).await?;
         let ops = |job: &Job| {
-            if has_failed || FOLLOWERS.contains(&job.kind.as_str()) {
+            if has_failed || job.kind().is_lasting() {
                 return self.unfinished_record(job);
             }
-            let name = if job.kind == PROMOTE { &job.id } else { &job.kind };
+            let name = if job.kind() == Kind::Promotion {
+                &job.id
+            } else {
+                job.kind().name()
+            };
             [
                 vec![delete(UNFINISHED, &job.id), put(SUCCEEDED, name, job, 0)],
                 resolved.clone(),
@@ -473,16 +459,17 @@ pub(crate) async fn recorded(connections: &Connections) -> Result<Jobs> {
 /// Returns the jobs that have left some keys of `spans` partly written.
 pub async fn unfinished(connections: &Connections, spans: &[Span]) -> Result<Vec<Job>> {
     let mut jobs = list(connections).await?.unfinished;
-    jobs.retain(|job| job.kind != CONTINUOUS_BACKUP && span::overlap(&job.spans, spans));
+    jobs.retain(|job| job.kind() != Kind::Log && span::overlap(&job.spans, spans));
     Ok(jobs)
 }
 
 /// Fails if replacing one of the unfinished `jobs` would drop the recovery point of a standby, which may be the only consistent
 /// copy of its source, or the record that explains its fence.
 pub fn check_no_recovery_point(jobs: &[Job]) -> Result<()> {
-    let Some((Job { kind, id, .. }, entry)) = jobs.iter().find_map(|job| Some((job, Entry::of(job)?))) else {
+    let Some((job, entry)) = jobs.iter().find_map(|job| Some((job, Entry::of(job)?))) else {
         return Ok(());
     };
+    let (kind, id) = (job.kind(), &job.id);
     let claim = if entry.state.source_ts > 0 {
         "has a recovery point for"
     } else {
@@ -498,7 +485,7 @@ pub async fn promotions(connections: &Connections, spans: &[Span]) -> Result<Vec
     let jobs = list(connections).await?;
     let all = jobs.unfinished.into_iter().chain(jobs.succeeded);
     Ok(all
-        .filter(|job| job.kind == PROMOTE && span::overlap(&job.spans, spans))
+        .filter(|job| job.kind() == Kind::Promotion && span::overlap(&job.spans, spans))
         .collect())
 }
 
@@ -506,7 +493,7 @@ pub async fn promotions(connections: &Connections, spans: &[Span]) -> Result<Vec
 pub async fn forget(connections: &Connections, job: &Job) -> Result<bool> {
     let is_stopped = has_version(RUNNING, &job.id, CompareResult::Equal);
     let mut ops = vec![delete(UNFINISHED, &job.id), delete(SUCCEEDED, &job.id)];
-    ops.extend(changes_data(job).then(|| put(FORGOTTEN, "", job, 0)));
+    ops.extend(job.kind().changes_data().then(|| put(FORGOTTEN, "", job, 0)));
     let is_forgotten = transact(connections, is_stopped, ops).await?;
     if is_forgotten && !job.gc_barrier.is_empty() {
         GcHold::new(connections, Scope::of(&job.spans), &job.gc_barrier)
@@ -516,8 +503,10 @@ pub async fn forget(connections: &Connections, job: &Job) -> Result<bool> {
     Ok(is_forgotten)
 }
 
-fn changes_data(job: &Job) -> bool {
-    ![BACKUP, CONTINUOUS_BACKUP, SWITCHOVER].contains(&job.kind.as_str())
+/// The error of a job that has to wait for `other`.
+pub(crate) fn busy(other: Job) -> Error {
+    let (kind, subject) = (other.kind(), other.subject);
+    Error::Busy { kind, subject }
 }
 
 /// Returns true if `job` is going to change keys that another job may have changed after `revision`.
@@ -526,43 +515,10 @@ fn is_outdated(job: &Job, revision: i64, records: &[KeyValue]) -> bool {
         // These hold only the latest job, so one on other keys may have replaced one on the same keys.
         let is_shared = pair.key.starts_with(SUCCEEDED.as_bytes()) || pair.key.starts_with(FORGOTTEN.as_bytes());
         let is_unfinished = pair.key.starts_with(UNFINISHED.as_bytes());
-        Job::decode(pair.value.clone())
-            .is_ok_and(|other| changes_data(&other) && (is_shared || (is_unfinished && conflict(job, &other))))
+        Job::decode(&pair.value)
+            .is_some_and(|other| other.kind().changes_data() && (is_shared || (is_unfinished && conflict(job, &other))))
     };
-    changes_data(job) && records.iter().any(|pair| pair.mod_revision > revision && is_evidence(pair))
-}
-
-/// Returns true if `job` must not start while `other` runs.
-fn conflict(job: &Job, other: &Job) -> bool {
-    let are_compatible = match [job.kind.as_str(), other.kind.as_str()] {
-        [CONTINUOUS_BACKUP, CONTINUOUS_BACKUP] => return job.id != other.id && is_same_log(job, other),
-        // It records what any other job does.
-        [CONTINUOUS_BACKUP, _] | [_, CONTINUOUS_BACKUP] => true,
-        [RESTORE, BACKUP] => allowed_restores(other).allows_partial_restores && !covers(job, other),
-        [BACKUP, RESTORE] => allowed_restores(job).isolates_keyspaces && span::keyspace_of(&other.spans).is_some(),
-        // A backup only reads, and these jobs write like any client, which a backup tolerates.
-        [BACKUP, kind] | [kind, BACKUP] => [BACKUP, MIGRATE, STANDBY, PROMOTE].contains(&kind),
-        _ => false,
-    };
-    job.id != other.id && !are_compatible && span::overlap(&job.spans, &other.spans)
-}
-
-fn allowed_restores(backup: &Job) -> RunningBackup {
-    RunningBackup::decode(backup.checkpoint.clone()).unwrap_or_default()
-}
-
-/// Returns true if a restore replaces all of a backup's keys, in the families that they share.
-fn covers(restore: &Job, backup: &Job) -> bool {
-    let is_restored = |own: &&Span| restore.spans.iter().any(|span| span.family == own.family);
-    let mut shared = backup.spans.iter().filter(is_restored);
-    shared.all(|own| span::is_within(own, &restore.spans))
-}
-
-/// Returns true if two continuous backups write to one place, or to one log under two names.
-fn is_same_log(job: &Job, other: &Job) -> bool {
-    job.log_place == other.log_place
-        || (!job.log_id.is_empty() && job.log_id == other.log_id)
-        || crate::migrate::is_old_follower_of_log(job, other)
+    job.kind().changes_data() && records.iter().any(|pair| pair.mod_revision > revision && is_evidence(pair))
 }
 
 pub(crate) fn shorten(error: Option<String>) -> String {
@@ -604,7 +560,7 @@ fn has_version(prefix: &str, name: &str, result: CompareResult) -> Compare {
 pub(crate) fn put(prefix: &str, name: &str, job: &Job, lease: i64) -> Op {
     Op::RequestPut(PutRequest {
         key: format!("{prefix}{name}").into(),
-        value: job.encode_to_vec().into(),
+        value: job.encode(),
         lease,
         ..PutRequest::default()
     })
@@ -615,56 +571,4 @@ pub(crate) fn delete(prefix: &str, name: &str) -> Op {
         key: format!("{prefix}{name}").into(),
         ..DeleteRangeRequest::default()
     })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_followers_of_one_log_conflict() {
-        let follower = |log_id: &str, log_place| Job {
-            id: random_id(),
-            kind: CONTINUOUS_BACKUP.to_owned(),
-            spans: vec![Span::default()],
-            log_id: log_id.to_owned(),
-            log_place,
-            ..Job::default()
-        };
-        let others = [("b", 2), ("", 2), ("b", 1), ("a", 2), ("", 0)];
-        let conflicts = others.map(|(id, place)| conflict(&follower("a", 1), &follower(id, place)));
-        assert_eq!(conflicts, [false, false, true, true, true]);
-        assert!(!conflict(&follower("", 1), &follower("", 2)));
-    }
-
-    #[test]
-    fn a_backup_holds_up_only_a_restore_of_all_its_keys() {
-        let job = |kind: &str, spans: &[Span], (allows_partial_restores, isolates_keyspaces)| {
-            let allowed = RunningBackup {
-                allows_partial_restores,
-                isolates_keyspaces,
-            };
-            Job {
-                id: random_id(),
-                kind: kind.to_owned(),
-                spans: spans.to_vec(),
-                checkpoint: allowed.encode_to_vec().into(),
-                ..Job::default()
-            }
-        };
-        let (all, tenant) = ([Span::default()], span::of_keyspace(7));
-        // Whether a restore of the tenant must wait, whether the backup must wait for that, and whether a whole restore must.
-        for (backup, expected) in [
-            (job(BACKUP, &all, (true, true)), [false, false, true]),
-            (job(BACKUP, &all, (true, false)), [false, true, true]),
-            (job(BACKUP, &tenant, (true, false)), [true; 3]),
-            (job(BACKUP, &all, (false, false)), [true; 3]),
-        ] {
-            let [one, whole] = [&tenant[..], &all].map(|spans| job(RESTORE, spans, (false, false)));
-            assert_eq!(
-                [conflict(&one, &backup), conflict(&backup, &one), conflict(&whole, &backup)],
-                expected
-            );
-        }
-    }
 }

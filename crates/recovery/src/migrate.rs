@@ -10,7 +10,8 @@
 
 use backup::Coverage;
 use base::{Ts, WallTime};
-use proto::ferrite_backup::{Job, StandbyCheckpoint, StandbyLink};
+use pd::jobs::{Job, Work};
+use proto::ferrite_backup::{StandbyCheckpoint, StandbyLink};
 use proto::keyspacepb::{KeyspaceMeta, KeyspaceState};
 
 /// Returns the target's timestamp up to which no break has left the standby wrong.
@@ -44,7 +45,7 @@ pub(crate) fn link(state: &StandbyCheckpoint, keys: &Coverage) -> StandbyLink {
 
 /// Returns true if `other` is a continuous backup of release 0.3.0 to the location of `job`. Its record does not identify its log.
 pub(crate) fn is_old_follower_of_log(job: &Job, other: &Job) -> bool {
-    other.log_place == 0 && job.subject == other.subject
+    matches!(&other.work, Work::Log(log) if log.place == 0) && job.subject == other.subject
 }
 
 #[cfg(test)]
@@ -95,10 +96,12 @@ mod tests {
 
     #[test]
     fn an_old_follower_is_recognized_by_its_location() {
-        let follower = |subject: &str, log_place| Job {
-            subject: subject.to_owned(),
-            log_place,
-            ..Job::default()
+        let follower = |subject: &str, place| {
+            let log = pd::jobs::Log {
+                place,
+                ..Default::default()
+            };
+            Job::new(Work::Log(log), subject.to_owned(), Vec::new())
         };
         let found =
             [("a", 0), ("b", 0), ("a", 2)].map(|(to, place)| is_old_follower_of_log(&follower("a", 1), &follower(to, place)));

@@ -36,8 +36,7 @@ use base::clock_map::{STEP_CLOCK_MS, STEP_TS_MS};
 use base::{Ts, runtime};
 use bytes::Bytes;
 use client::Keyspace;
-use prost::Message;
-use proto::ferrite_backup::{Job, RestoreCheckpoint};
+use pd::jobs::{Job, Kind};
 
 use self::access::Access;
 pub use self::plan::Plan;
@@ -105,10 +104,8 @@ pub async fn restore(
     warn: &dyn Fn(&str),
 ) -> Result<Outcome> {
     let work = Box::pin(Work::select(cluster, options, report)).await?;
-    let (subject, spans) = (options.from.to_string(), work.spans.clone());
-    Lease::hold(cluster, proto::jobs::RESTORE, subject, spans, async |lease| {
-        lease.set_snapshot_ts(work.summary.snapshot_ts);
-        lease.set_log_place(work.log_place);
+    let job = Job::new(work.record(None), options.from.to_string(), work.spans.clone());
+    Lease::hold(cluster, job, async |lease| {
         let run = Run {
             cluster,
             options,
@@ -239,8 +236,7 @@ impl Run<'_> {
 
     /// `None` means that the range has to be cleared again.
     fn set_checkpoint(&self, files_done: Option<usize>) {
-        let encoded = files_done.map(|done| self.work.checkpoint(done as u64).encode_to_vec());
-        self.lease.set_checkpoint(encoded.unwrap_or_default().into());
+        self.lease.advance(self.work.record(files_done));
     }
 }
 
@@ -265,12 +261,13 @@ fn check_earlier(options: &RestoreOptions, work: &Work, earlier: &[Job]) -> Resu
 
 /// Fails if `latest` has moved since an unfinished run. If the log follows this cluster, it now shows the half restored keys.
 fn check_same_time(options: &RestoreOptions, chosen: &Summary, earlier: &[Job]) -> Result<()> {
-    let (subject, ts) = (options.from.to_string(), chosen.snapshot_ts.0);
-    let has_moved = |job: &&Job| job.kind == proto::jobs::RESTORE && job.subject == subject && job.snapshot_ts != ts;
+    let (subject, ts) = (options.from.to_string(), chosen.snapshot_ts);
+    let has_moved = |job: &&Job| job.kind() == Kind::Restore && job.subject == subject && job.work.snapshot_ts() != ts;
     if matches!(options.to_time, Some(Target::Latest))
         && !options.restart
-        && let Some(Job { id, snapshot_ts, .. }) = earlier.iter().find(has_moved)
+        && let Some(Job { id, work, .. }) = earlier.iter().find(has_moved)
     {
+        let snapshot_ts = work.snapshot_ts();
         return Err(Error::Unfinished(format!(
             "restore job {id} of an earlier time is unfinished; resume it with --to-time {snapshot_ts}, or pass --restart to \
              restore the latest time"
@@ -281,9 +278,8 @@ fn check_same_time(options: &RestoreOptions, chosen: &Summary, earlier: &[Job]) 
 
 /// The number of files that an interrupted run of the same restore has ingested.
 fn files_done(work: &Work, earlier: &[Job]) -> Option<usize> {
-    let restores = earlier.iter().filter(|job| job.kind == proto::jobs::RESTORE);
-    let mut checkpoints = restores.filter_map(|job| RestoreCheckpoint::decode(job.checkpoint.clone()).ok());
-    let saved = checkpoints.find(|saved| *saved == work.checkpoint(saved.files_done))?;
+    let mut checkpoints = earlier.iter().filter_map(work::checkpoint_of);
+    let saved = checkpoints.find(|saved| **saved == work.checkpoint(saved.files_done))?;
     usize::try_from(saved.files_done)
         .ok()
         .filter(|done| *done <= work.batches.part_count())

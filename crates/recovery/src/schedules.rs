@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use base::runtime;
 use client::Pd;
+use pd::jobs::{Jobs, Kind};
 use proto::ferrite_agent::backup_schedules_client::BackupSchedulesClient;
 use proto::ferrite_agent::{
     Agent, Assignment, Backups, ClaimRequest, Done, Edit, EditRequest, ListRequest, Report, ReportRequest, Schedule, Spec, edit,
 };
-use proto::jobs::{CONTINUOUS_BACKUP, Jobs};
 use tls::Channel;
 use tonic::{Code, Response, Status};
 
@@ -45,7 +45,7 @@ pub enum Error {
     #[error("the backup stays requested, but cannot start: {0}")]
     CannotStart(String),
     #[error("schedule {schedule} is paused, but {kind} job {id} still runs; stop its command, and repeat this one")]
-    StillRunning { schedule: String, kind: String, id: String },
+    StillRunning { schedule: String, kind: Kind, id: String },
     #[error(transparent)]
     Client(#[from] client::Error),
     #[error(transparent)]
@@ -116,13 +116,13 @@ impl Link {
         }
         loop {
             let jobs = lease::list(&self.connections).await?;
-            let Some(job) = jobs.running.iter().find(|job| schedule.owns(job)) else {
+            let Some(job) = jobs.running.iter().find(|job| job.belongs_to(schedule)) else {
                 return Ok(jobs);
             };
             if runtime::now().since(started) >= STOP_TIMEOUT {
                 return Err(Error::StillRunning {
                     schedule: schedule.name.clone(),
-                    kind: job.kind.clone(),
+                    kind: job.kind(),
                     id: job.id.clone(),
                 });
             }
@@ -136,7 +136,7 @@ impl Link {
         for job in jobs
             .unfinished
             .iter()
-            .filter(|job| job.kind == CONTINUOUS_BACKUP && schedule.owns(job))
+            .filter(|job| job.kind() == Kind::Log && job.belongs_to(schedule))
         {
             forget(&self.connections, job).await?;
         }

@@ -41,15 +41,15 @@ use std::time::Duration;
 use backup::Coverage;
 use base::Ts;
 use client::{Api, KeyRange, Keyspace, Watch, WatchError, WatchOptions};
-use prost::Message;
+use pd::jobs::{Job, Jobs, Work};
 use proto::cdcpb;
-use proto::ferrite_backup::{Family, Job, Span, StandbyCheckpoint};
+use proto::ferrite_backup::{Family, Span, StandbyCheckpoint};
 use storage::ApiVersion;
 
 use crate::gc_hold::{self, GcHold};
 use crate::lease::{self, Lease};
 use crate::transfer::checks::check_pair;
-use crate::transfer::standby_job::latest_checkpoint;
+use crate::transfer::standby_job::{has_standby, latest_checkpoint};
 use crate::transfer::{Client, Dataset, Error, Keys, Result};
 use crate::{Cluster, Connections, Selection, Site};
 
@@ -135,9 +135,10 @@ impl Route {
         }
     }
 
-    /// The subject of the standby's job.
-    fn subject(&self) -> String {
-        switchover_job::subject(self.from.pd().cluster_id())
+    /// The record with which a follower starts.
+    fn job(&self) -> Job {
+        let subject = switchover_job::subject(self.from.pd().cluster_id());
+        Job::new(Work::Standby(None), subject, vec![self.span.clone()])
     }
 
     /// Returns the latest checkpoint of this migration among `jobs`.
@@ -156,12 +157,12 @@ async fn connect(site: &Site, api: ApiVersion, keys: &Coverage, is_txn: bool) ->
     Dataset::open(site, Some(api), is_txn).await
 }
 
-/// Lists the jobs, without the commands that have only just started. The records of their predecessors still have the state.
-async fn begun_jobs(cluster: &Connections) -> backup::Result<proto::jobs::Jobs> {
+/// Lists the jobs. Of the running ones, it has only those that know their standby. The records of their predecessors still have the state.
+async fn begun_jobs(cluster: &Connections) -> backup::Result<Jobs> {
     let mut jobs = lease::list(cluster).await?;
     // A promotion that is killed after its success keeps its lease for a while.
     let has_succeeded = |job: &Job| jobs.succeeded.iter().any(|other| other.id == job.id);
-    jobs.running.retain(|job| !job.checkpoint.is_empty() && !has_succeeded(job));
+    jobs.running.retain(|job| has_standby(job) && !has_succeeded(job));
     Ok(jobs)
 }
 
@@ -180,8 +181,7 @@ fn target_hold<'a>(target: &'a Connections, span: &Span, checkpoint: &StandbyChe
 }
 
 fn set_state(lease: &Lease<'_>, state: &StandbyCheckpoint) {
-    lease.set_checkpoint(state.encode_to_vec().into());
-    lease.set_recoverable_ts(Ts(state.source_ts));
+    lease.advance(Work::Standby(Some(Box::new(state.clone()))));
 }
 
 /// Drops the recovery point of a standby that differs from its source, and schedules a copy.

@@ -30,6 +30,7 @@ pub struct Windows {
     pub keyspaces: Vec<KeyspaceMeta>,
     /// The gaps before they were merged, which may widen them.
     recorded: Vec<ferrite_backup::Gap>,
+    followed: Vec<ferrite_backup::Span>,
 }
 
 /// Times at which the log does not determine some keys.
@@ -70,6 +71,7 @@ impl Catalog {
             holes,
             keyspaces: self.keyspaces().await?,
             recorded,
+            followed: log.header.spans.clone(),
             clock: log.clock.clone(),
             clock_error: log.clock_error.as_ref().map(ToString::to_string),
         }))
@@ -98,7 +100,10 @@ impl Windows {
     /// Returns the times at which one keyspace, or else all keys, can be restored, in ascending order.
     pub fn restorable(&self, keyspace: Option<u32>) -> Vec<Interval> {
         let mut gaps = self.recorded.clone();
-        gaps.retain(|gap| keyspace.is_none_or(|id| policy::has_keyspace(gap.span.as_slice(), id)));
+        gaps.retain(|gap| match keyspace {
+            Some(id) => policy::has_keyspace(gap.span.as_slice(), id),
+            None => gaps::prevents(gap, &self.followed),
+        });
         let mut life = Interval {
             from: Ts(0),
             to: Ts::MAX,

@@ -1,9 +1,22 @@
-//! Describes gaps for the operator. The log has one for each region and segment that an event has covered.
+//! What gaps prevent, and how the operator sees them. The log has one for each region and segment that an event has covered.
 
 use proto::ferrite_backup::{Gap, Span};
 
 use super::Interval;
 use crate::{migrate, span};
+
+/// The cause of the gap of fenced keys. The log has their last state, but their writes go to another cluster.
+pub const SWITCHOVER: &str = "a switchover";
+
+/// Returns true if a restore of the `selected` keys must avoid the times of `gap`.
+///
+/// Fenced keys are whole, and may stay so forever. They must not hold back the other keys of their cluster.
+pub fn prevents(gap: &Gap, selected: &[Span]) -> bool {
+    match &gap.span {
+        Some(keys) if gap.cause == SWITCHOVER => span::has_all(keys, selected),
+        keys => span::overlap(keys.as_slice(), selected),
+    }
+}
 
 /// Joins the gaps of one cause that overlap in time and whose keys overlap or touch. The result covers them, and may cover
 /// slightly more.

@@ -36,5 +36,8 @@ pub fn unfinished_restore(api: ApiVersion, open: &Break) -> String {
 /// Returns true if a store has rejected a read because of a break, or because a job has closed the keys.
 pub fn is_broken_read(error: &Error) -> bool {
     let Error::Rpc { message, .. } = error else { return false };
-    matches!(ErrorCode::decode(message), ErrorCode::BrokenHistory | ErrorCode::Closed | ErrorCode::Fenced)
+    matches!(
+        ErrorCode::decode(message),
+        ErrorCode::BrokenHistory | ErrorCode::Closed | ErrorCode::Fenced
+    )
 }

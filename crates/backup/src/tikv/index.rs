@@ -134,6 +134,8 @@ impl TikvBackup {
             },
             snapshot_ts: Ts(self.meta.end_version),
             snapshot_time: base::WallTime(Ts(self.meta.end_version).physical_ms()),
+            source_times: Vec::new(),
+            source_time: None,
             api_version: self.api.name().to_owned(),
             base: None,
             totals: Totals::of(self.files().map(|(_, file)| file)),

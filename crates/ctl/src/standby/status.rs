@@ -6,8 +6,8 @@ use anyhow::Result;
 use backup::Coverage;
 use base::WallTime;
 use pd::backups::problems;
+use pd::jobs::{Job, Kind};
 use pd::role::{Entry, ReasonKind, Role, Roles};
-use proto::ferrite_backup::Job;
 use recovery::lease;
 use recovery::schedules::Link;
 
@@ -26,8 +26,8 @@ pub async fn run(global: &Args, out: &mut Output<impl Write>) -> Result<bool> {
         let begun = jobs.running.iter().filter(|job| !jobs.starting.contains(&job.id));
         let job = begun.chain(&jobs.unfinished).filter(owns).max_by_key(|job| job.started_ms);
         let phase = job.map(|job| {
-            if jobs.running.contains(job) || job.is_switched_over() {
-                job.phase.as_str()
+            if jobs.running.contains(job) || job.kind() == Kind::Fence {
+                job.activity.name.as_str()
             } else {
                 "stopped"
             }

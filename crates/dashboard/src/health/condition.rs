@@ -185,5 +185,5 @@ conditions! {
     Standby: "standby", Notice, Cluster, "The cluster or some of its keys are a standby",
         "Send writes and admin commands to the primary.";
     JobRunning: "job_running", Notice, Cluster, "A job is running",
-        "Keep clients away from its keys. See `ferrite ctl job`.";
+        "Clients cannot use the keys of a restore or a standby. See `ferrite ctl job`.";
 }

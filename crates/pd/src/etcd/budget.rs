@@ -27,7 +27,7 @@ pub const TENANT_BYTES_MAX: usize = 1 << 20;
 const WITH_TENANTS_BYTES_MAX: usize = LIVE_BYTES_MAX - (4 << 20);
 /// The rest of the store is reserved for jobs.
 pub const ORDINARY_BYTES_MAX: usize = LIVE_BYTES_MAX - (1 << 20);
-/// The keys of [`proto::jobs`] start with this.
+/// The keys of jobs start with this.
 const RESERVED_PREFIX: &[u8] = b"/ferrite/";
 
 /// What counts against the budget of a tenant.

@@ -1,7 +1,7 @@
 //! The records of standbys and fences of releases up to 0.5.0, which have no link to the other cluster.
 
 use base::{Ts, WallTime};
-use proto::ferrite_backup::{Job, StandbyCheckpoint};
+use proto::ferrite_backup::StandbyCheckpoint;
 
 use crate::role::{Entry, Extent, Role};
 
@@ -13,11 +13,6 @@ impl Entry {
             (0, ts) => Some(WallTime(Ts(ts).physical_ms())),
             (time_ms, _) => Some(WallTime(time_ms)),
         }
-    }
-
-    /// Such a fence records only that it is complete, by its snapshot timestamp.
-    pub(crate) fn is_incomplete_old_fence(job: &Job) -> bool {
-        job.snapshot_ts == 0
     }
 
     /// Returns true for a complete fence that does not record whether its switchover has ended.

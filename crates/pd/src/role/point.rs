@@ -62,11 +62,10 @@ impl Roles {
 
 #[cfg(test)]
 mod tests {
-    use prost::Message;
-    use proto::ferrite_backup::{Job, Span, StandbyCheckpoint};
-    use proto::jobs::{Jobs, STANDBY, SWITCHED_OVER};
+    use proto::ferrite_backup::{Span, StandbyCheckpoint};
 
     use super::*;
+    use crate::jobs::{Fence, FencePhase, Job, Jobs, Work};
 
     fn standby(family: Family, keys: &'static str, source_ts: u64) -> Job {
         let (start, end) = keys.split_once('-').unwrap();
@@ -77,23 +76,22 @@ mod tests {
             incomplete_keyspaces: vec![7],
             ..StandbyCheckpoint::default()
         };
-        Job {
-            kind: STANDBY.to_owned(),
-            spans: vec![Span {
-                family: family.into(),
-                start: start.into(),
-                end: end.into(),
-            }],
-            checkpoint: state.encode_to_vec().into(),
-            ..Job::default()
-        }
+        let (family, start, end) = (family.into(), start.into(), end.into());
+        Job::new(
+            Work::Standby(Some(state.into())),
+            String::new(),
+            vec![Span { family, start, end }],
+        )
     }
 
     #[test]
     fn a_range_has_the_point_of_its_only_standby() {
         let fenced = Job {
-            phase: SWITCHED_OVER.to_owned(),
-            snapshot_ts: Ts::compose(5, 0).0,
+            work: Work::Fence(Fence {
+                standby_id: String::new(),
+                link: None,
+                phase: FencePhase::HandedOver(Ts::compose(5, 0)),
+            }),
             ..standby(Family::Txn, "m-n", 0)
         };
         let unfinished = vec![

@@ -72,12 +72,12 @@ impl Entry {
             ),
             (_, Extent::Cluster) => (
                 ReasonKind::ClusterFenced,
-                "Point all applications at that cluster, because reads here are stale. Then make this cluster its standby with \
+                "Point all applications at that cluster, because this one rejects them. Then make this cluster its standby with \
                  `ferrite ctl standby start` or `ferrite ctl standby follow`, or shut it down.",
             ),
             _ => (
                 ReasonKind::KeysFenced,
-                "Point the applications of these keys at that cluster, because reads here are stale. See `ferrite ctl job`.",
+                "Point the applications of these keys at that cluster, because this one rejects them. See `ferrite ctl job`.",
             ),
         };
         let (mut message, mut action) = (self.to_string(), action.to_owned());

@@ -4,9 +4,9 @@ use proto::ferrite_backup::StandbyLink;
 use proto::ferrite_tenant::change::Kind;
 use proto::ferrite_tenant::grant::Scope;
 use proto::ferrite_tenant::{Grant, GrantList, Policy, SetQuota, SetState};
-use proto::jobs::SWITCHED_OVER;
 
 use super::*;
+use crate::jobs::Fence;
 
 const SHOP: u32 = 1024;
 
@@ -27,24 +27,21 @@ fn standby(keyspace_id: Option<u32>, state: &StandbyCheckpoint) -> [Job; 2] {
     [(Family::Txn, b'x'), (Family::RawDefault, b'r')].map(|(family, mode)| {
         let bound = |id: u32| codec::encode_bytes(&(u32::from(mode) << 24 | id).to_be_bytes()).into();
         let [start, end] = keyspace_id.map(|id| [id, id + 1].map(bound)).unwrap_or_default();
-        Job {
-            kind: STANDBY.to_owned(),
-            subject: "cluster 7".to_owned(),
-            spans: vec![Span {
-                family: family.into(),
-                start,
-                end,
-            }],
-            checkpoint: state.encode_to_vec().into(),
-            ..Job::default()
-        }
+        let (work, family) = (Work::Standby(Some(state.clone().into())), family.into());
+        Job::new(work, "cluster 7".to_owned(), vec![Span { family, start, end }])
     })
 }
 
 fn fenced(keyspace_id: Option<u32>, state: &StandbyCheckpoint, snapshot_ts: u64) -> [Job; 2] {
+    let phase = match Ts(snapshot_ts) {
+        Ts(0) => FencePhase::Closing,
+        ts if state.is_switching => FencePhase::Closed(ts),
+        ts => FencePhase::HandedOver(ts),
+    };
+    let (standby_id, link) = (state.id.clone(), state.link.clone());
+    let work = Work::Fence(Fence { standby_id, link, phase });
     standby(keyspace_id, state).map(|job| Job {
-        phase: SWITCHED_OVER.to_owned(),
-        snapshot_ts,
+        work: work.clone(),
         ..job
     })
 }
@@ -73,18 +70,23 @@ fn each_state_has_one_reason_that_names_the_other_cluster_and_opens_no_keys() {
         is_switching: true,
         ..new.clone()
     };
-    let of_kind = |kind: &str| {
+    let doing = |work: Work| {
         standby(None, &new).map(|job| Job {
-            kind: kind.to_owned(),
+            work: work.clone(),
             ..job
         })
     };
+    let switchover = Work::Switchover { standby_ids: Vec::new() };
     for (jobs, expected, kind) in [
         (standby(None, &old), [Standby, Standby], ReasonKind::Standby),
         (standby(Some(SHOP), &old), [Primary, Standby], ReasonKind::Standby),
         (standby(Some(SHOP + 1), &old), [Primary, Primary], ReasonKind::Standby),
-        (of_kind(PROMOTE), [Standby, Standby], ReasonKind::Standby),
-        (of_kind(SWITCHOVER), [Primary, Primary], SwitchoverUnfinished),
+        (
+            doing(Work::Promotion(Some(new.clone().into()))),
+            [Standby, Standby],
+            ReasonKind::Standby,
+        ),
+        (doing(switchover), [Primary, Primary], SwitchoverUnfinished),
         (fenced(None, &old, 0), [Fenced, Fenced], SwitchoverUnfinished),
         (fenced(None, &old, 9), [Fenced, Fenced], ClusterFenced),
         (fenced(None, &switching, 9), [Fenced, Fenced], SwitchoverUnfinished),
@@ -123,14 +125,8 @@ fn a_follower_takes_fenced_keys_over_only_once_it_has_begun() {
 
 #[test]
 fn the_target_of_an_unfinished_switchover_sends_no_writes_to_its_source() {
-    let checkpoint = SwitchoverCheckpoint {
-        standby_ids: vec![String::new()],
-    };
-    let switchover = Job {
-        kind: SWITCHOVER.to_owned(),
-        checkpoint: checkpoint.encode_to_vec().into(),
-        ..Job::default()
-    };
+    let standby_ids = vec![String::new()];
+    let switchover = Job::new(Work::Switchover { standby_ids }, String::new(), Vec::new());
     let [txn, raw] = standby(None, &linked(true, false));
     let roles = roles(&[txn, raw, switchover]);
     assert!(roles.find(None).unwrap().is_switching);

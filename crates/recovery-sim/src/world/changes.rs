@@ -9,7 +9,6 @@ use backup::summary::Summary;
 use base::{Ts, WallTime, runtime};
 use history::timeline::{Consistency, Kind, State, View, Visibility, Window};
 use pd::role::Role;
-use proto::jobs::RESTORE;
 use recovery::Site;
 use storage::ApiVersion;
 
@@ -105,7 +104,12 @@ impl World {
         if !settles {
             cluster.quiesce().await?;
         }
-        let is_first = !cluster.jobs().await?.unfinished.iter().any(|job| job.kind == RESTORE);
+        let is_first = !cluster
+            .jobs()
+            .await?
+            .unfinished
+            .iter()
+            .any(|job| job.kind() == pd::jobs::Kind::Restore);
         let is_trial = matches!(&goal, Goal::Restore(restore) if restore.is_trial);
         cluster.change = Some(Change {
             keys: if is_trial { TRIAL } else { step.keys },
@@ -321,7 +325,7 @@ impl World {
                     .await?
                     .unfinished
                     .iter()
-                    .any(|job| job.kind == RESTORE);
+                    .any(|job| job.kind() == pd::jobs::Kind::Restore);
                 let is_bound = is_unfinished && (has_begun || !restore.is_to_latest());
                 self.must_restore(restore, change.step.keys, is_bound && !is_copied)
             }
@@ -375,7 +379,7 @@ impl World {
         let check = |origin| {
             let mut all = found.iter();
             all.try_for_each(|(kind, state)| self.check_origin(origin, *kind, keys, state))?;
-            self.check_source_time(origin, summary.snapshot_time, keys, &found[0].1)
+            self.check_source_time(origin, summary.time(), keys, &found[0].1)
         };
         let checked = origins.iter().copied().rev().map(check).reduce(Result::or);
         checked.unwrap_or_else(|| Err(anyhow!("it is not the data of the directory's owner")))?;

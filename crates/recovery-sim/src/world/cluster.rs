@@ -10,8 +10,8 @@ use client::{Api, ClientOptions, KeyRange, Keyspace, Lease, Pair, Pd, RawClient,
 use futures::TryStreamExt as _;
 use futures::stream::BoxStream;
 use history::timeline::{Kind, State, Value, Visibility, Window, Write};
+use pd::jobs::Jobs;
 use pd::role::Role;
-use proto::jobs::{FLASHBACK, Jobs, RESTORE};
 use recovery::{Selection, Site};
 use storage::ApiVersion;
 
@@ -289,7 +289,7 @@ impl Cluster {
             let jobs = self.jobs().await?;
             let mut open = jobs.running.iter().chain(&jobs.unfinished);
             self.change
-                .take_if(|_| !open.any(|job| job.kind == RESTORE || job.kind == FLASHBACK));
+                .take_if(|_| !open.any(|job| job.kind() == pd::jobs::Kind::Restore || job.kind() == pd::jobs::Kind::Flashback));
         }
         Ok(())
     }

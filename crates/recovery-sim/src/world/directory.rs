@@ -7,7 +7,6 @@ use anyhow::{Result, ensure};
 use backup::catalog::{self, Catalog, Verified};
 use backup::{Location, ReadOptions};
 use base::{Ts, WallTime, runtime};
-use proto::jobs::CONTINUOUS_BACKUP;
 
 use super::World;
 use super::files::BadFile;
@@ -122,13 +121,13 @@ impl World {
                 .running
                 .iter()
                 .chain(&jobs.unfinished)
-                .filter(|job| job.kind == CONTINUOUS_BACKUP)
+                .filter(|job| job.kind() == pd::jobs::Kind::Log)
             {
                 let mut directories = self.directories.iter_mut();
                 let directory = directories.find(|directory| job.subject.ends_with(&directory.path));
                 let directory = directory.expect("every log is in a known directory");
                 let inherited = cluster.fork.map(|fork| fork.ts).unwrap_or_default();
-                let (cluster, ts) = (cluster.index, Ts(job.recoverable_ts));
+                let (cluster, ts) = (cluster.index, job.work.recoverable_ts());
                 if ts > *directory.reported.get(&cluster).unwrap_or(&inherited) {
                     directory.reported.insert(cluster, ts);
                     directory.promises.push(Point { cluster, ts });

@@ -5,9 +5,9 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use base::Ts;
 use history::timeline::{Kind, State, View, Visibility, Window};
+use pd::jobs::Job;
 use pd::role::{Entry, Role};
-use proto::ferrite_backup::{Family, Job};
-use proto::jobs::{PROMOTE, SWITCHOVER};
+use proto::ferrite_backup::Family;
 use recovery::follower::DRAIN_TIMEOUT;
 use recovery::standby::{Promotion, Switched, Switchover};
 use recovery::{Site, lease, transfer};
@@ -113,12 +113,17 @@ impl World {
         };
         self.wait(TIMINGS.job_wait).await?;
         let jobs = self.clusters[pair.target].jobs().await?;
-        if jobs.unfinished.iter().chain(&jobs.succeeded).any(|job| job.kind == PROMOTE) {
+        if jobs
+            .unfinished
+            .iter()
+            .chain(&jobs.succeeded)
+            .any(|job| job.kind() == pd::jobs::Kind::Promotion)
+        {
             return Ok(());
         }
         for on in [pair.source, pair.target] {
             let cluster = site(on).connect().await?;
-            let is_of_switchover = |job: &&Job| job.kind == SWITCHOVER || Role::of(job) == Role::Fenced;
+            let is_of_switchover = |job: &&Job| job.kind() == pd::jobs::Kind::Switchover || Role::of(job) == Role::Fenced;
             for job in lease::list(&cluster).await?.unfinished.iter().filter(is_of_switchover) {
                 ensure!(recovery::forget(&cluster, job).await?, "job {} still runs", job.id);
             }

@@ -291,7 +291,7 @@ impl World {
             // The record of an earlier promotion protects the keys, until the operator removes it.
             let connections = site(target).connect().await?;
             for job in lease::list(&connections).await?.succeeded {
-                if job.kind == proto::jobs::PROMOTE {
+                if job.kind() == pd::jobs::Kind::Promotion {
                     ensure!(recovery::forget(&connections, &job).await?, "job {} still runs", job.id);
                 }
             }

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use backup::Location;
 use base::{MonoTime, TimeSpan, Ts, WallTime, runtime};
+use pd::jobs::Kind;
 use proto::ferrite_agent::{Assignment, Outcome, Place, Report, Run, Spec, TaskKind};
-use proto::jobs::CONTINUOUS_BACKUP;
 
 use super::{Error, Notice, Result, Worker, destination_place};
 use crate::crew::Crew;
@@ -211,7 +211,7 @@ impl<'a> Task<'a> {
             let stopped = lease::list(cluster).await?.unfinished;
             for job in stopped
                 .iter()
-                .filter(|job| job.kind == CONTINUOUS_BACKUP && job.subject == log.to_string())
+                .filter(|job| job.kind() == Kind::Log && job.subject == log.to_string())
             {
                 forget(cluster, job).await?;
             }

@@ -9,8 +9,8 @@ use std::time::Duration;
 use backup::remote::Route;
 use backup::{Result, span};
 use base::{Ts, runtime};
+use pd::jobs::{self, Kind};
 use proto::ferrite_backup::{ExportRequest, Piece};
-use proto::jobs::RESTORE;
 
 use super::Job;
 use crate::breaks::Break;
@@ -21,9 +21,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 impl Job<'_> {
     /// Waits for the running restores whose keys the backup cannot leave out.
     pub(super) async fn wait_for_restores(&self) -> Result<()> {
-        let is_in_the_way = |job: &proto::ferrite_backup::Job| {
+        let is_in_the_way = |job: &jobs::Job| {
             let is_isolated = self.isolates_keyspaces && span::keyspace_of(&job.spans).is_some();
-            job.kind == RESTORE && !is_isolated && span::overlap(&job.spans, &self.header.spans)
+            job.kind() == Kind::Restore && !is_isolated && span::overlap(&job.spans, &self.header.spans)
         };
         while lease::list(self.cluster).await?.running.iter().any(is_in_the_way) {
             runtime::sleep(POLL_INTERVAL).await;
@@ -38,7 +38,8 @@ impl Job<'_> {
         }
         // A log that continues this backup has a copy of exactly the keys of each restore that ends after the snapshot.
         let since = Ts(request.snapshot_ts);
-        let skips = |found: &Break| (found.is_open() || found.times().end > since) && span::keyspace_of(&[found.span()]).is_some();
+        let skips =
+            |found: &Break| (found.is_open() || found.times().end > since) && span::keyspace_of(&[found.span()]).is_some();
         export::piece_without_restores(self.cluster, route, request, skips).await
     }
 }

@@ -10,11 +10,10 @@ use backup::stored::{Backup, keyspace_name};
 use backup::{Coverage, Error, Result, span};
 use base::Ts;
 use engine::kv::{self, Range};
+use pd::jobs::{Job, Jobs, Kind};
 use pd::role::{NoPoint, Role};
-use prost::Message;
-use proto::ferrite_backup::{Family, Job, Manifest, Span, StandbyCheckpoint, StandbyPoint};
+use proto::ferrite_backup::{Family, Manifest, SourceTime, Span, StandbyCheckpoint, StandbyPoint};
 use proto::ferrite_raft::RangeEvent;
-use proto::jobs::{FLASHBACK, Jobs, RESTORE};
 
 use super::bad_base;
 use crate::breaks::{self, Break, Cause, History};
@@ -36,6 +35,8 @@ pub struct Survey<'a> {
     jobs: Jobs,
     /// The standbys and promotions on some of the keys. One that has not begun has written nothing, and is left out.
     standbys: Vec<Job>,
+    /// The fenced keys among them.
+    fenced: Vec<Job>,
     /// The stores serve some of the keys only at a recovery point.
     pub has_fenced_keys: bool,
 }
@@ -56,10 +57,9 @@ impl<'a> Survey<'a> {
         }
         let has_fenced_keys = !history.fences.is_empty() || standbys.iter().any(|job| span::overlap(&job.spans, spans));
         // The keys that a switchover has left behind are in a valid state.
-        for job in standbys.extract_if(.., |job| Role::of(job) == Role::Fenced) {
-            history.ignore_claims(&job.spans);
-        }
-        for list in [&mut standbys, &mut jobs.unfinished, &mut jobs.succeeded] {
+        let mut fenced = Vec::from_iter(standbys.extract_if(.., |job| Role::of(job) == Role::Fenced));
+        fenced.iter().for_each(|job| history.ignore_claims(&job.spans));
+        for list in [&mut standbys, &mut fenced, &mut jobs.unfinished, &mut jobs.succeeded] {
             list.retain(|job| span::overlap(&job.spans, spans));
         }
         Ok(Survey {
@@ -68,6 +68,7 @@ impl<'a> Survey<'a> {
             history,
             jobs,
             standbys,
+            fenced,
             has_fenced_keys,
         })
     }
@@ -94,7 +95,7 @@ impl<'a> Survey<'a> {
         // A standby of all keyspaces lacks what a job in its source had written only in part.
         for job in &self.standbys {
             let saved = checkpoints(&self.standbys, job);
-            incomplete.extend(saved.into_iter().flat_map(|saved| saved.incomplete_keyspaces));
+            incomplete.extend(saved.into_iter().flat_map(|saved| saved.incomplete_keyspaces.iter().copied()));
         }
         incomplete.sort_unstable();
         incomplete.dedup();
@@ -103,7 +104,7 @@ impl<'a> Survey<'a> {
     /// Fails if a standby has only a part of one of the keyspaces in `spans`.
     pub fn check_keyspaces_are_whole(&self, spans: &[Span]) -> Result<()> {
         let saved = self.standbys.iter().flat_map(|job| checkpoints(&self.standbys, job));
-        let mut incomplete = saved.flat_map(|saved| saved.incomplete_keyspaces);
+        let mut incomplete = saved.flat_map(|saved| saved.incomplete_keyspaces.iter().copied());
         match incomplete.find(|id| span::overlap(&span::of_keyspace(*id), spans)) {
             Some(id) => Err(Error::Unfinished(NoPoint::Incomplete(id).to_string())),
             None => Ok(()),
@@ -113,7 +114,7 @@ impl<'a> Survey<'a> {
     /// Fails if a restore of some of the keys is unfinished.
     pub fn check_restores(&self) -> Result<()> {
         // A restore has its record before it opens its break.
-        if let Some(Job { id, .. }) = self.jobs.unfinished.iter().find(|job| job.kind == RESTORE) {
+        if let Some(Job { id, .. }) = self.jobs.unfinished.iter().find(|job| job.kind() == Kind::Restore) {
             return Err(Error::Unfinished(format!(
                 "restore job {id} on these keys is unfinished; repeat it, or give it up with `ferrite ctl job remove {id} --yes`"
             )));
@@ -126,7 +127,7 @@ impl<'a> Survey<'a> {
 
     /// Fails if an interrupted flashback has left keys closed. Waiting for them would keep the lease from its repetition.
     pub fn check_flashbacks(&self) -> Result<()> {
-        match self.jobs.unfinished.iter().find(|job| job.kind == FLASHBACK) {
+        match self.jobs.unfinished.iter().find(|job| job.kind() == Kind::Flashback) {
             Some(Job { id, .. }) if !self.history.closed.is_empty() => Err(Error::Unfinished(format!(
                 "flashback job {id} on these keys is unfinished, and they cannot be read; repeat its command"
             ))),
@@ -137,7 +138,7 @@ impl<'a> Survey<'a> {
     /// Returns true if a restore has changed some of the keys since `ts`. The stores would reject no read of raw ones.
     pub fn is_restored_since(&self, ts: Ts) -> bool {
         let is_later_break = |found: &Break| found.cause() == Cause::Restore && found.times().contains(&ts);
-        let is_later_job = |job: &Job| job.kind == RESTORE && job.started_ms > ts.physical_ms();
+        let is_later_job = |job: &Job| job.kind() == Kind::Restore && job.started_ms > ts.physical_ms();
         self.history.breaks.iter().any(is_later_break) || self.jobs.succeeded.iter().any(is_later_job)
     }
 
@@ -160,8 +161,23 @@ impl<'a> Survey<'a> {
         let txn = header.spans.iter().find(|span| span.family() == Family::Txn);
         let of_all_keys = header.standby_points.iter().find(|point| point.span.as_ref() == txn);
         let ts = of_all_keys.map_or(self.now, |point| Ts(point.ts));
-        header.snapshot_ts = ts.0;
-        header.snapshot_time_ms = self.cluster.clock_map().await?.time_of(ts).0;
+        let clock = self.cluster.clock_map().await?;
+        (header.snapshot_ts, header.snapshot_time_ms) = (ts.0, clock.time_of(ts).0);
+        header.source_times.clear();
+        let of_fence = |job: &Job| Some(clock.time_of(job.work.fence()?.phase.final_ts()?));
+        let of_standby = |job: &Job| {
+            let latest = checkpoints(&self.standbys, job)
+                .into_iter()
+                .max_by_key(|saved| saved.source_ts);
+            migrate::source_time(latest.filter(|_| reads_points)?)
+        };
+        let fenced = self.fenced.iter().map(|job| (job, of_fence(job)));
+        for (job, time) in fenced.chain(self.standbys.iter().map(|job| (job, of_standby(job)))) {
+            let span = job.spans.first().and_then(|keys| span::select(keys, &header.spans));
+            if let Some(time) = time.filter(|_| span.is_some() && header.source_times.iter().all(|known| known.span != span)) {
+                header.source_times.push(SourceTime { span, time_ms: time.0 });
+            }
+        }
         Ok(())
     }
 
@@ -202,10 +218,10 @@ impl<'a> Survey<'a> {
         let of_job = |job: &Job| {
             format!(
                 "the backup includes keys that an unfinished {} job has written in part; see `ferrite ctl job`",
-                job.kind
+                job.kind()
             )
         };
-        let is_writer = |job: &&Job| job.kind != proto::jobs::CONTINUOUS_BACKUP && Claim::of(job).is_none();
+        let is_writer = |job: &&Job| job.kind() != Kind::Log && Claim::of(job).is_none();
         let of_jobs = self.jobs.unfinished.iter().filter(is_writer).map(of_job);
         let of_keyspace = |id: &u32| {
             format!(
@@ -317,16 +333,16 @@ fn latest_points<'j>(jobs: &'j [Job], spans: &[Span]) -> Result<Vec<StandbyPoint
 /// Returns the timestamp up to which the standby of `job` has repaired what the breaks in this cluster have damaged.
 fn checked_ts(jobs: &[Job], job: &Job) -> Ts {
     checkpoints(jobs, job)
-        .iter()
+        .into_iter()
         .map(migrate::checked_ts)
         .max()
         .unwrap_or_default()
 }
 
 /// One standby has two records while a run takes over from another.
-fn checkpoints(jobs: &[Job], job: &Job) -> Vec<StandbyCheckpoint> {
+fn checkpoints<'j>(jobs: &'j [Job], job: &Job) -> Vec<&'j StandbyCheckpoint> {
     let runs = jobs.iter().filter(|other| other.spans == job.spans);
-    Vec::from_iter(runs.filter_map(|run| StandbyCheckpoint::decode(run.checkpoint.clone()).ok()))
+    Vec::from_iter(runs.filter_map(|run| run.work.standby()))
 }
 
 /// Returns a break without its keys, in the form that the stores' rules take.
@@ -340,6 +356,8 @@ fn event_of(found: &Break) -> RangeEvent {
 
 #[cfg(test)]
 mod tests {
+    use pd::jobs::Work;
+
     use super::*;
 
     fn span(text: &'static str) -> Span {
@@ -357,11 +375,7 @@ mod tests {
             target_ts,
             ..StandbyCheckpoint::default()
         };
-        Job {
-            spans: vec![span(keys)],
-            checkpoint: checkpoint.encode_to_vec().into(),
-            ..Job::default()
-        }
+        Job::new(Work::Standby(Some(checkpoint.into())), String::new(), vec![span(keys)])
     }
 
     #[test]
@@ -391,10 +405,7 @@ mod tests {
                 checked_ts,
                 ..StandbyCheckpoint::default()
             };
-            Job {
-                checkpoint: checkpoint.encode_to_vec().into(),
-                ..Job::default()
-            }
+            Job::new(Work::Standby(Some(checkpoint.into())), String::new(), Vec::new())
         };
         let jobs = [run(0), run(9)];
         assert_eq!(checked_ts(&jobs[..1], &jobs[0]), Ts(7));

@@ -24,6 +24,7 @@ use self::reach::Reach;
 use super::divided::Coordinator;
 use super::session::Session;
 use super::spans::SpanSet;
+use super::standby::Closed;
 use super::uploads::{FILE_BYTES, Uploads};
 use super::{Notice, feeds, standby};
 use crate::breaks::Cause;
@@ -74,8 +75,7 @@ pub(super) struct Recorder<'a> {
     refill_to: Ts,
     /// No standby has written to the keys up to this time, except those in `standbys` and `former_standbys`.
     checked: Ts,
-    /// Each with the time after which its gap starts.
-    standbys: Vec<(Span, Ts)>,
+    standbys: Vec<Closed>,
     /// Each with the time by which it had ended, and the cause of its gap.
     former_standbys: Vec<(Span, Ts, String)>,
     /// The keys of unfinished restores, and since when.
@@ -295,13 +295,13 @@ impl<'a> Recorder<'a> {
             return Ok(());
         };
         let found = mark_standby(track, confirmed, found).await?;
-        for (span, since) in std::mem::take(&mut self.standbys) {
-            if !found.active.contains(&span)
-                && let Ok(Ok(Some(until))) = runtime::timeout(PD_TIMEOUT, standby::ended_by(cluster, &span)).await
+        for closed in std::mem::take(&mut self.standbys) {
+            if !closed.is_among(&found.active)
+                && let Ok(Ok(Some(until))) = runtime::timeout(PD_TIMEOUT, standby::ended_by(cluster, &closed.span)).await
             {
-                self.former_standbys.push((span, until, standby::CAUSE.to_owned()));
+                self.former_standbys.push((closed.span, until, closed.cause.to_owned()));
             } else {
-                self.standbys.push((span, since));
+                self.standbys.push(closed);
             }
         }
         self.add_standbys(found.active);
@@ -317,20 +317,26 @@ impl<'a> Recorder<'a> {
         Ok(())
     }
 
-    fn add_standbys(&mut self, active: Vec<Span>) {
-        let (follower, since) = (self.session.follower, self.trusted(self.position.get().confirmed));
-        for span in active {
-            if self.standbys.iter().all(|(known, _)| *known != span) {
-                (follower.notify)(Notice::Standby(Coverage::of_any(follower.cluster.api, &span)));
-                self.standbys.push((span, since));
+    fn add_standbys(&mut self, active: Vec<Closed>) {
+        let (follower, trusted) = (self.session.follower, self.trusted(self.position.get().confirmed));
+        for closed in active {
+            if !closed.is_among(&self.standbys) {
+                let notice = if closed.cause == standby::CAUSE {
+                    Notice::Standby
+                } else {
+                    Notice::Fenced
+                };
+                (follower.notify)(notice(Coverage::of_any(follower.cluster.api, &closed.span)));
+                let since = closed.since.max(trusted);
+                self.standbys.push(Closed { since, ..closed });
             }
         }
     }
 
     /// Repeats the gap of a standby in each segment, until the track has confirmed its end.
     fn note_standbys(&mut self) {
-        for (span, since) in self.standbys.clone() {
-            self.add_gap(span, since, Ts(self.checkpoint.0 + 1), standby::CAUSE.to_owned());
+        for Closed { span, cause, since } in self.standbys.clone() {
+            self.add_gap(span, since, Ts(self.checkpoint.0 + 1), cause.to_owned());
         }
         let after = self.trusted(self.position.get().confirmed);
         self.former_standbys.retain(|(_, until, _)| *until > after);
@@ -451,7 +457,7 @@ impl<'a> Recorder<'a> {
 }
 
 /// Returns the standbys that outlast the `last` segment. Their jobs may have been forgotten since.
-async fn standbys_at_end(track: &Track, last: Option<&SegmentName>) -> Result<Vec<(Span, Ts)>> {
+async fn standbys_at_end(track: &Track, last: Option<&SegmentName>) -> Result<Vec<Closed>> {
     let Some(last) = last.filter(|last| last.kind == SegmentKind::Gaps) else {
         return Ok(Vec::new());
     };
@@ -460,11 +466,8 @@ async fn standbys_at_end(track: &Track, last: Option<&SegmentName>) -> Result<Ve
         Err(error) if error.is_bad_backup() => Vec::new(),
         read => read?.gaps,
     };
-    gaps.retain(|gap| gap.cause == standby::CAUSE && gap.before_ts > last.to.0);
-    Ok(gaps
-        .into_iter()
-        .filter_map(|gap| Some((gap.span?, Ts(gap.after_ts))))
-        .collect())
+    gaps.retain(|gap| gap.before_ts > last.to.0);
+    Ok(gaps.into_iter().filter_map(Closed::of_gap).collect())
 }
 
 /// Passes on the result of a check for a standby. If there is one, the track remembers it, because its job may be forgotten.

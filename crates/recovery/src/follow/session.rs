@@ -230,7 +230,7 @@ impl<'a> Session<'a> {
         if !self.has_begun.get() {
             let earlier = self.lease.predecessors().await?;
             // It holds until the log has been listed, which corrects it.
-            let inherited = earlier.iter().map(|job| Ts(job.recoverable_ts)).max();
+            let inherited = earlier.iter().map(|job| job.work.recoverable_ts()).max();
             self.set_recoverable(inherited.unwrap_or_default());
             self.lease.set_gc_barrier(self.barrier.clone());
             self.lease.begin().await?;
@@ -257,7 +257,7 @@ impl<'a> Session<'a> {
     pub fn add_gaps(&self, gaps: &[proto::ferrite_backup::Gap], standby_ends: &[Ts]) {
         let (mut all, mut gaps) = (self.gaps.take(), gaps.to_vec());
         gaps.retain(|gap| {
-            standby_ends.contains(&Ts(gap.before_ts)) || !standby::is_partial_gap(gap, &self.destination.header.spans)
+            standby_ends.contains(&Ts(gap.before_ts)) || standby::counts_as_lag(gap, &self.destination.header.spans)
         });
         all.extend(Interval::of_gaps(&gaps));
         self.gaps.replace(intervals::union(all));
@@ -282,7 +282,7 @@ impl<'a> Session<'a> {
 
     pub fn set_recoverable(&self, ts: Ts) {
         self.outcome.recoverable_ts.set(ts);
-        self.lease.set_recoverable_ts(ts);
+        self.lease.advance_log(|log| log.recoverable_ts = ts);
     }
 
     pub fn set_base_error(&self, error: Option<&Error>) {

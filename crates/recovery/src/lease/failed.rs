@@ -6,9 +6,9 @@
 use std::cmp::Reverse;
 
 use backup::{Result, span};
+use pd::jobs::{FAILED, Job, Kind};
 use proto::etcdserverpb::request_op::Request as Op;
-use proto::ferrite_backup::{Job, Span};
-use proto::jobs::{CONTINUOUS_BACKUP, FAILED};
+use proto::ferrite_backup::Span;
 
 use super::{delete, list, put, transact};
 use crate::Connections;
@@ -37,7 +37,7 @@ pub(crate) async fn resolved_by(connections: &Connections, job: &Job) -> Result<
     // The kind of data is ignored, because the remedy for a failure can be --raw or --txn.
     let is_covered = |span: &Span| span::select(span, &job.spans).as_ref() == Some(span);
     let mut resolved = others(connections, job).await?;
-    resolved.retain(|other| other.kind == job.kind && (other.spans.is_empty() || other.spans.iter().any(is_covered)));
+    resolved.retain(|other| other.kind() == job.kind() && (other.spans.is_empty() || other.spans.iter().any(is_covered)));
     // A command with an invalid location has no subject.
     resolved.retain(|other| other.subject.is_empty() || destination(other) == destination(job));
     Ok(resolved
@@ -55,13 +55,13 @@ async fn others(connections: &Connections, job: &Job) -> Result<Vec<Job>> {
 }
 
 fn name(job: &Job) -> String {
-    format!("{} {}", job.kind, job.subject)
+    format!("{} {}", job.kind(), job.subject)
 }
 
 /// Returns the parts of a location that a series of jobs shares. Each backup has a new name, and may be filed under its date.
 fn destination(job: &Job) -> Vec<&str> {
     let mut parts = Vec::from_iter(job.subject.split('/'));
-    if job.kind != CONTINUOUS_BACKUP {
+    if job.kind() != Kind::Log {
         parts.pop();
         parts.retain(|part| !part.bytes().all(|byte| byte.is_ascii_digit() || b"-_.:TZ".contains(&byte)));
     }

@@ -8,14 +8,14 @@ mod migrate;
 use std::collections::BTreeMap;
 
 use backup::catalog::Continuation;
-use backup::log::{self, Interval, Log, clock, intervals, newest};
+use backup::log::{self, Interval, Log, clock, gaps, intervals, newest};
 use backup::sort::Filter;
 use backup::stored::is_removed;
 use backup::{Coverage, Error, Location, Report, Result, span};
 use base::Ts;
 use bytes::Bytes;
 use prost::Message;
-use proto::ferrite_backup::{LogSegment, Manifest, Replacement, Span};
+use proto::ferrite_backup::{LogSegment, Manifest, Replacement, SourceTime, Span};
 use proto::ferrite_tenant::Policy;
 use proto::keyspacepb::KeyspaceMeta;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
@@ -101,6 +101,7 @@ pub async fn extend(
     source.spans.clone_from(&log.header.spans);
     source.summary.base = Some(std::mem::replace(&mut source.summary.location, directory.to_string()));
     (source.summary.snapshot_ts, source.summary.snapshot_time) = (ts, log.clock.time_of(ts));
+    source.summary.source_times.clear();
     source.replay = Some(Replay {
         log,
         ts,
@@ -137,7 +138,7 @@ impl Replay {
     /// Returns an error if the log does not determine all of the `selected` keys.
     pub async fn find_gap(&self, selected: &[Span]) -> Result<Option<Error>> {
         let (log, mut found) = (&self.log, self.log.gaps(self.ts).await?);
-        found.retain(|gap| span::overlap(gap.span.as_slice(), selected));
+        found.retain(|gap| gaps::prevents(gap, selected));
         let Some(gap) = found.iter().rfind(|gap| Interval::of_gap(gap).contains(self.ts)) else {
             return Ok(None);
         };
@@ -152,6 +153,20 @@ impl Replay {
             cause: backup::migrate::gap_cause(gap),
             advice: advice.unwrap_or_default(),
         }))
+    }
+
+    /// Returns the keys that a switchover had moved to another cluster by this time.
+    pub async fn source_times(&self) -> Result<Vec<SourceTime>> {
+        let mut found = self.log.gaps(self.ts).await?;
+        found.retain(|gap| gap.cause == gaps::SWITCHOVER && Interval::of_gap(gap).contains(self.ts));
+        let mut times = Vec::new();
+        for gap in found {
+            let (span, time_ms) = (gap.span, self.log.clock.time_of(Ts(gap.after_ts)).0);
+            if times.iter().all(|known: &SourceTime| known.span != span) {
+                times.push(SourceTime { span, time_ms });
+            }
+        }
+        Ok(times)
     }
 
     /// Sorts the changes of the `selected` keys. The parts get the two layers from `layer` on.

@@ -8,8 +8,9 @@ use backup::summary::Summary;
 use backup::{Coverage, Error, Location, Report, Result, policy, span};
 use base::expiry::ExpiryClock;
 use client::Keyspace;
+use pd::jobs::{self, Job, RestorePhase};
 use prost::Message;
-use proto::ferrite_backup::{DataFile, EtcdKeys, Job, RestoreCheckpoint, Revival, Rewrite, Span};
+use proto::ferrite_backup::{DataFile, EtcdKeys, RestoreCheckpoint, Revival, Rewrite, Span};
 use proto::keyspacepb::{KeyspaceMeta, KeyspaceState};
 use storage::ApiVersion;
 
@@ -98,12 +99,15 @@ impl Work {
                 }
                 None => {}
             }
+            source.summary.source_times = replay.source_times().await?;
             let layers = replay
                 .layers(cluster, &mapping.selected, source.files.chain.len(), report)
                 .await?;
             source.id = format!("{}/{:x}", source.id, layers.id);
             source.files.log = Some(layers);
         }
+        source.summary = source.summary.select(&mapping.selected);
+        source.warnings.extend(stale_keys(api, &source.summary));
         let batches = Batches::new(source.files, mapping, report).await?;
         let etcd = source
             .etcd
@@ -162,6 +166,17 @@ impl Work {
         Coverage::of(self.api, &self.spans)
     }
 
+    /// Returns what the job's record has once these files are ingested. With `None`, the range has yet to be cleared.
+    pub fn record(&self, files_done: Option<usize>) -> jobs::Work {
+        jobs::Work::Restore {
+            snapshot_ts: self.summary.snapshot_ts,
+            log_place: self.log_place,
+            phase: files_done.map_or(RestorePhase::Clearing, |done| {
+                RestorePhase::Ingesting(self.checkpoint(done as u64))
+            }),
+        }
+    }
+
     pub fn checkpoint(&self, files_done: u64) -> RestoreCheckpoint {
         RestoreCheckpoint {
             backup_id: self.backup_id.clone(),
@@ -176,19 +191,40 @@ impl Work {
     async fn choose_revival(&self, cluster: &Cluster, restarts: bool) -> Result<Revival> {
         // A killed restore counts as running until its lease expires.
         let mut earlier = lease::recorded(cluster).await?.unfinished;
-        earlier.retain(|job| job.kind == proto::jobs::RESTORE && job.spans == self.spans && !restarts);
-        let mut saved = earlier
-            .into_iter()
-            .filter_map(|job| RestoreCheckpoint::decode(job.checkpoint).ok());
+        earlier.retain(|job| job.spans == self.spans && !restarts);
+        let mut saved = earlier.iter().filter_map(checkpoint_of);
         let resumed = saved
             .find(|saved| saved.backup_id == self.backup_id)
             .and_then(|saved| saved.revival);
         let (now, map) = (cluster.timestamp().await?, cluster.clock_map().await?);
         Ok(resumed.unwrap_or(Revival {
-            after_ms: self.summary.snapshot_time.0,
+            after_ms: self.summary.time().0,
             until_ms: ExpiryClock::new(&map).time_of(now).max(map.time_of(now)).0,
         }))
     }
+}
+
+/// Returns how far a restore has got.
+pub fn checkpoint_of(job: &Job) -> Option<&RestoreCheckpoint> {
+    match &job.work {
+        jobs::Work::Restore {
+            phase: RestorePhase::Ingesting(saved),
+            ..
+        } => Some(saved),
+        _ => None,
+    }
+}
+
+/// Names the keys that were a standby or fenced, and their time.
+fn stale_keys(api: ApiVersion, summary: &Summary) -> std::collections::BTreeSet<String> {
+    let describe = |old: &proto::ferrite_backup::SourceTime| {
+        let keys = Coverage::of_any(api, old.span.as_ref()?);
+        let time = backup::log::clock::format(base::WallTime(old.time_ms));
+        Some(format!(
+            "the backup has {keys} as of {time}, from a standby or a fenced cluster; their primary may have later writes"
+        ))
+    };
+    summary.source_times.iter().filter_map(describe).collect()
 }
 
 /// Keeps the backup that an unfinished restore has chosen, although the log may have reached its snapshot since. The log can have a
@@ -196,7 +232,8 @@ impl Work {
 async fn resumed_target(cluster: &Cluster, from: &Location, target: Target) -> Result<Target> {
     let Target::Ts(ts) = target else { return Ok(target) };
     let is_of_backup = |job: &Job| {
-        job.kind == proto::jobs::RESTORE && job.subject == from.to_string() && job.snapshot_ts == ts.0 && job.log_place == 0
+        job.subject == from.to_string()
+            && matches!(job.work, jobs::Work::Restore { snapshot_ts, log_place: 0, .. } if snapshot_ts == ts)
     };
     let has_begun = lease::recorded(cluster).await?.unfinished.iter().any(is_of_backup);
     Ok(if has_begun { Target::Snapshot(ts) } else { target })

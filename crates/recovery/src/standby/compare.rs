@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use base::Ts;
 use client::KeyRange;
+use pd::jobs::Kind;
 use proto::ferrite_backup::StandbyCheckpoint;
-use proto::jobs::STANDBY;
 
 use super::{Route, Scope, Standby, begun_jobs, invalidate, safe_point_name, set_state};
 use crate::Site;
@@ -55,7 +55,7 @@ pub(super) async fn record(
 ) -> Result<Comparison> {
     let predecessors = lease.predecessors().await?;
     let is_unchanged = route.find_checkpoint(&predecessors).is_some_and(|found| found == state);
-    if !is_unchanged || predecessors.iter().any(|job| job.kind != STANDBY) {
+    if !is_unchanged || predecessors.iter().any(|job| job.kind() != Kind::Standby) {
         return Err(Error::TakenOverBeforeComparison);
     }
     set_state(lease, &state);

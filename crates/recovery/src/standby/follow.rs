@@ -24,7 +24,8 @@ use bytes::Bytes;
 use client::KeyRange;
 use futures::StreamExt;
 use futures::future::{OptionFuture, join_all};
-use proto::ferrite_backup::{Job, StandbyCheckpoint};
+use pd::jobs::Job;
+use proto::ferrite_backup::StandbyCheckpoint;
 use storage::ApiVersion;
 
 use self::apply::Applier;
@@ -198,14 +199,7 @@ impl Follower<'_> {
             .find(|route| route.span == span)
             .ok_or(Error::NothingToCompare)?;
         let record = async |lease: &Lease<'_>| compare::record(route, lease, state, cancel, self.notify).await;
-        Lease::hold(
-            &route.to.connections,
-            proto::jobs::STANDBY,
-            route.subject(),
-            vec![span],
-            record,
-        )
-        .await
+        Lease::hold(&route.to.connections, route.job(), record).await
     }
 }
 
@@ -244,8 +238,7 @@ async fn hold_lease(group: &Group<'_>, route: &Route, origin: &Origin) -> Result
         runtime::sleep(GRANTS_POLL_INTERVAL).await;
     }
     let attempt = async || {
-        let (subject, spans) = (route.subject(), vec![route.span.clone()]);
-        let job = Lease::hold(connections, proto::jobs::STANDBY, subject, spans, async |lease| {
+        let job = Lease::hold(connections, route.job(), async |lease| {
             let session = Session {
                 group,
                 route,
@@ -480,9 +473,6 @@ impl Session<'_> {
         let mut state = self.state.borrow_mut();
         change(&mut state);
         set_state(self.lease, &state);
-        if let Some(due) = &state.due {
-            self.lease.set_recoverable_ts(Ts(due.previous_ts.min(state.source_ts)));
-        }
         if !self.group.is_first(self.route) {
             self.group.tenants.on_raw_state(&state);
         }

@@ -12,11 +12,10 @@ use base::log::chain;
 use base::{Ts, runtime};
 use client::KeyRange;
 use futures::future::join_all;
+use pd::jobs::{Job, Kind, Work};
 use pd::role::Role;
-use prost::Message;
 use proto::ferrite_backup::{Family, Span, StandbyCheckpoint};
 use proto::ferrite_tenant::Edit;
-use proto::jobs::{PROMOTE, STANDBY};
 use proto::keyspacepb::KeyspaceState;
 
 use super::{Standby, begun_jobs, fence, safe_point_name, source_probe, switchover_job, target_hold, undo, unlisted};
@@ -176,7 +175,7 @@ pub(super) async fn end_schedules(target: &Site, standbys: &[Standby], notify: N
 }
 
 pub(super) fn is_still_following(error: &Error) -> bool {
-    matches!(error, Error::Job(backup::Error::Busy { kind, .. }) if kind == STANDBY)
+    matches!(error, Error::Job(backup::Error::Busy { kind: Kind::Standby, .. }))
 }
 
 /// The preview's times need only PD, so an unavailable region must not hold it up for long.
@@ -195,7 +194,8 @@ async fn count_undo(site: &Site, cluster: &Cluster, span: &Span, state: &Standby
 /// Returns the standby's last state, and the number of keys that were returned to it.
 pub(super) async fn promote(site: &Site, cluster: &Cluster, span: &Span) -> Result<(StandbyCheckpoint, u64)> {
     let (target, range) = connect(site, cluster, span).await?;
-    let job = Lease::hold(cluster, PROMOTE, String::new(), vec![span.clone()], async |lease| {
+    let job = Job::new(Work::Promotion(None), String::new(), vec![span.clone()]);
+    let job = Lease::hold(cluster, job, async |lease| {
         promote_with_lease(cluster, &target, span, &range, lease).await
     });
     let (state, undone) = job.await?;
@@ -216,8 +216,7 @@ async fn promote_with_lease(
     // Applications may have stored the source's timestamps. This comes first, because it requires the admin role.
     raise_tso(cluster, last_source_ts(cluster, &mut state).await?.0).await?;
     // This replaces the follower's record, so that it cannot resume, while this command can be repeated.
-    lease.set_checkpoint(state.encode_to_vec().into());
-    lease.set_snapshot_ts(Ts(state.source_ts));
+    lease.advance(Work::Promotion(Some(Box::new(state.clone()))));
     lease.set_gc_barrier(safe_point_name(&state));
     lease.begin().await?;
 
@@ -228,7 +227,9 @@ async fn promote_with_lease(
         if recorded.is_none() {
             undone = Box::pin(undo::run(target, range, Ts(state.target_ts), lease)).await?;
         }
-        let was_killed = predecessors.iter().any(|job| job.kind == STANDBY && job.ended_ms == 0);
+        let was_killed = predecessors
+            .iter()
+            .any(|job| job.kind() == Kind::Standby && job.ended_ms == 0);
         if was_killed && history.fences.is_empty() && !target.is_txn() {
             runtime::sleep(LATE_WRITES_GRACE).await;
         }
@@ -252,7 +253,7 @@ async fn promote_with_lease(
         .await?;
         // The keys have the same values at this time, at which a comparison can still read them.
         state.target_ts = cluster.pd().timestamp().await?.0;
-        lease.set_checkpoint(state.encode_to_vec().into());
+        lease.advance(Work::Promotion(Some(Box::new(state.clone()))));
         lease.save().await?;
     }
     breaks::reopen(cluster, spans, Holder::Standby, fence::new_owner(cluster, lease).await?).await?;

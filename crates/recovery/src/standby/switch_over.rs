@@ -8,28 +8,27 @@
 //! 5. It promotes the standbys.
 //! 6. It records that in the source, and ends its job in the target. Until then, both report an unfinished switchover.
 //!
-//! A repetition continues after the recorded steps. The source's job has the kind of a standby, which explains the fence to all
+//! A repetition continues after the recorded steps. The source's job is a [`Fence`], which explains the closed keys to all
 //! other commands. Removing the job opens the keys, and a follower in the other direction takes it over.
 
 use std::time::Duration;
 
+use backup::Coverage;
 use backup::retry::{Limit, Retry};
-use backup::{Coverage, Progress};
 use base::log::chain;
 use base::{Ts, runtime};
 use client::KeyRange;
 use futures::future::join_all;
+use pd::jobs::{Fence, FencePhase, Job, Work};
 use pd::role::{Entry, Role, Roles};
-use prost::Message;
-use proto::ferrite_backup::{Family, Job, Span, StandbyCheckpoint, StandbyLink};
-use proto::jobs::{BACKUP, CONTINUOUS_BACKUP, PROMOTE, STANDBY, SWITCHED_OVER, SWITCHOVER};
+use proto::ferrite_backup::{Family, Span, StandbyCheckpoint, StandbyLink};
 
 use super::{Standby, begun_jobs, fence, promote, safe_point_name, switchover_job, target_hold, whole};
 use crate::breaks::Holder;
 use crate::lease::{self, Lease};
 use crate::tenants::Tenants;
 use crate::transfer::origin::Origin;
-use crate::transfer::standby_job::{checkpoint_of, is_standby, latest_checkpoint};
+use crate::transfer::standby_job::{final_ts, latest_checkpoint};
 use crate::transfer::{Client, Context, Dataset, Error, Notice, Notify, Result, keyspace_id};
 use crate::{Cluster, Selection, Site, breaks, migrate};
 
@@ -119,10 +118,10 @@ impl Switchover<'_> {
         if !is_confirmed {
             return Ok(Switched::Ready(standbys));
         }
-        let subject = switchover_job::subject(session.source.id());
-        let job = Lease::hold(&session.target, SWITCHOVER, subject, Vec::new(), async |lease| {
-            let ids = parts.iter().map(|part| part.id.clone()).collect();
-            switchover_job::begin(&session.target, lease, ids).await?;
+        let ids = Vec::from_iter(parts.iter().map(|part| part.id.clone()));
+        let job = switchover_job::new(session.source.id(), ids.clone());
+        let job = Lease::hold(&session.target, job, async |lease| {
+            switchover_job::begin(&session.target, lease, &ids).await?;
             Box::pin(session.finish(&parts, &mut standbys)).await?;
             Box::pin(session.record_promotions()).await
         });
@@ -137,9 +136,9 @@ impl Session<'_> {
     async fn find_finished(&self, keyspace: Option<u32>) -> Result<Vec<Standby>> {
         let (here, there) = futures::try_join!(begun_jobs(&self.target), lease::list(&self.source))?;
         let select = |job: &Job| {
-            let standby = Standby::new(&self.target, job.spans.first()?, checkpoint_of(job));
+            let standby = Standby::new(&self.target, job.spans.first()?, job.work.standby()?.clone());
             let is_selected = keyspace.is_none() || standby.keys.keyspace_id == keyspace;
-            (is_standby(job) && is_selected && standby.state.source_cluster_id == self.source.id()).then_some(standby)
+            (is_selected && standby.state.source_cluster_id == self.source.id()).then_some(standby)
         };
         if here.running.iter().chain(&here.unfinished).any(|job| select(job).is_some()) {
             return Ok(Vec::new());
@@ -148,17 +147,13 @@ impl Session<'_> {
         let is_handed_over = |standby: &Standby| {
             let span = Selection::client_span(standby.state.source_keyspace_id, &standby.keys.range, standby.is_txn());
             // A failover during the switchover may have promoted an earlier point.
-            let has_last_write = |job: &Job| {
-                Role::of(job) == Role::Fenced
-                    && checkpoint_of(job).id == standby.state.id
-                    && (1..=standby.state.source_ts).contains(&job.snapshot_ts)
-            };
+            let has_last_write = |job: &Job| final_ts(job, &standby.state.id).is_some_and(|ts| ts.0 <= standby.state.source_ts);
             let mut entries = roles.entries().iter();
             let follows_target = entries
                 .any(|entry| entry.role == Role::Standby && entry.span == span && entry.primary.cluster_id == self.target.id());
             follows_target || there.running.iter().chain(&there.unfinished).any(has_last_write)
         };
-        let promoted = here.succeeded.iter().filter(|job| job.kind == PROMOTE).filter_map(select);
+        let promoted = here.succeeded.iter().filter_map(select);
         let mut finished = Vec::from_iter(promoted.filter(is_handed_over));
         finished.sort_by_key(|standby| (!standby.is_txn(), standby.span.start.clone()));
         Ok(finished)
@@ -232,20 +227,19 @@ impl Session<'_> {
     async fn record_promotions(&self) -> Result<()> {
         let (here, there) = (lease::list(&self.target).await?, lease::recorded(&self.source).await?);
         let fenced = Vec::from_iter(there.unfinished.iter().filter_map(Entry::of));
-        for promotion in here.succeeded.iter().filter(|job| job.kind == PROMOTE) {
-            let state = checkpoint_of(promotion);
-            let is_awaited = !state.id.is_empty() && fenced.iter().any(|entry| entry.is_switching && entry.state.id == state.id);
+        for promotion in &here.succeeded {
+            let Some(state) = promotion.work.standby() else { continue };
+            let is_awaited = fenced.iter().any(|entry| entry.is_switching && entry.state.id == state.id);
             let Some(span) = promotion.spans.first().filter(|_| is_awaited) else {
                 continue;
             };
-            let part = self.connect(span, &state).await?;
+            let part = self.connect(span, state).await?;
             // After a failover, the fence may be incomplete.
             Box::pin(self.close(&part)).await?;
-            let subject = switchover_job::subject(self.target.id());
-            let job = Lease::hold(&self.source, STANDBY, subject, vec![part.source_span()], async |lease| {
+            let job = Lease::hold(&self.source, part.job(self.target.id()), async |lease| {
                 let closed = part.origin.survey().await?.final_ts(&part.id);
-                lease.set_snapshot_ts(closed.ok_or(Error::SourceReopened)?);
-                part.begin(lease, false).await
+                lease.advance(part.fence(FencePhase::HandedOver(closed.ok_or(Error::SourceReopened)?)));
+                Ok::<_, Error>(lease.begin().await?)
             });
             job.await?;
         }
@@ -257,8 +251,7 @@ impl Session<'_> {
         if let Some(ts) = part.origin.survey().await?.final_ts(&part.id) {
             return Ok(ts);
         }
-        let subject = switchover_job::subject(self.target.id());
-        let job = Lease::hold(&self.source, STANDBY, subject, vec![part.source_span()], async |lease| {
+        let job = Lease::hold(&self.source, part.job(self.target.id()), async |lease| {
             self.close_with_lease(part, lease).await
         });
         job.await
@@ -271,7 +264,7 @@ impl Session<'_> {
         if let Some(ts) = part.origin.survey().await?.final_ts(&part.id) {
             return Ok(ts);
         }
-        part.begin(lease, true).await?;
+        lease.begin().await?;
         let owner = fence::new_owner(&self.source, lease).await?;
         breaks::close(&self.source, &[part.source_span()], Holder::Switchover, &lease.id(), owner).await?;
         if let Client::Txn(client) = &part.from.client {
@@ -280,7 +273,7 @@ impl Session<'_> {
                 .await?;
         }
         let ts = self.source.timestamp().await?;
-        lease.set_snapshot_ts(ts);
+        lease.advance(part.fence(FencePhase::Closed(ts)));
         Ok(ts)
     }
 
@@ -322,30 +315,29 @@ impl Part {
         Selection::client_span(self.from.keyspace_id, &self.range, self.from.is_txn())
     }
 
-    /// Stores the source's record, which makes the keys [`Role::Fenced`].
-    async fn begin(&self, lease: &Lease<'_>, is_switching: bool) -> Result<()> {
-        let state = StandbyCheckpoint {
-            id: self.id.clone(),
-            link: Some(self.link.clone()),
-            is_switching,
-            ..StandbyCheckpoint::default()
-        };
-        lease.set_checkpoint(state.encode_to_vec().into());
-        lease.set_progress(Progress::phase(SWITCHED_OVER));
-        Ok(lease.begin().await?)
+    /// Returns the source's record, which makes the keys [`Role::Fenced`] once it has begun.
+    fn job(&self, target_id: u64) -> Job {
+        let subject = switchover_job::subject(target_id);
+        Job::new(self.fence(FencePhase::Closing), subject, vec![self.source_span()])
+    }
+
+    fn fence(&self, phase: FencePhase) -> Work {
+        let (standby_id, link) = (self.id.clone(), Some(self.link.clone()));
+        Work::Fence(Fence { standby_id, link, phase })
     }
 
     /// Fails if one of the source's `jobs` writes the keys, or has given them to another standby.
     fn check_alone<'j>(&self, jobs: impl IntoIterator<Item = &'j Job>) -> Result<()> {
-        // A killed run of this command may have held its lease without having stored anything.
-        let is_own = |job: &Job| job.kind == STANDBY && (job.checkpoint.is_empty() || checkpoint_of(job).id == self.id);
-        match jobs
-            .into_iter()
-            .find(|job| ![BACKUP, CONTINUOUS_BACKUP].contains(&job.kind.as_str()) && !is_own(job))
-        {
-            Some(Job { kind, id, .. }) => Err(Error::SourceBusy {
-                kind: kind.clone(),
-                id: id.clone(),
+        let is_in_the_way = |job: &&Job| match &job.work {
+            // A follower without a state has changed nothing.
+            Work::Backup { .. } | Work::Log(_) | Work::Standby(None) => false,
+            Work::Fence(fence) => !fence.standby_id.is_empty() && fence.standby_id != self.id,
+            _ => true,
+        };
+        match jobs.into_iter().find(is_in_the_way) {
+            Some(job) => Err(Error::SourceBusy {
+                kind: job.kind(),
+                id: job.id.clone(),
             }),
             None => Ok(()),
         }

@@ -4,13 +4,13 @@ use std::collections::BTreeMap;
 
 use base::Ts;
 use client::KeyRange;
+use pd::jobs::{Job, Work};
 use proto::ferrite_backup::{Family, Span};
-use proto::jobs::PROMOTE;
 
 use super::fence;
 use crate::breaks::{self, Cause, Holder};
 use crate::lease::{self, Lease};
-use crate::transfer::standby_job::is_standby;
+use crate::transfer::standby_job::has_standby;
 use crate::transfer::{Error, KeySet, Result};
 use crate::{Connections, Selection};
 
@@ -27,9 +27,9 @@ pub async fn find(connections: &Connections, keyspace: Option<u32>) -> Result<Ve
     }
     // A job is stored before its fence, so this order misses none.
     let jobs = lease::list(connections).await?;
-    let standbys = jobs.running.iter().chain(&jobs.unfinished).filter(|job| is_standby(job));
-    // The lease of a killed run of this command has no checkpoint.
-    let listed = Vec::from_iter(standbys.filter(|job| !job.checkpoint.is_empty()).flat_map(|job| &job.spans));
+    // The lease of a killed run of this command has no standby.
+    let standbys = jobs.running.iter().chain(&jobs.unfinished).filter(|job| has_standby(job));
+    let listed = Vec::from_iter(standbys.flat_map(|job| &job.spans));
     let mut found = Vec::new();
     for ((family, _), mut keys) in by_owner {
         for span in listed.iter().filter(|span| span.family == family) {
@@ -43,9 +43,10 @@ pub async fn find(connections: &Connections, keyspace: Option<u32>) -> Result<Ve
 
 /// The job needs no unfinished record, because a repetition finds the fences that are left.
 pub async fn open(connections: &Connections, span: &Span) -> Result<()> {
-    let job = Lease::hold(connections, PROMOTE, String::new(), vec![span.clone()], async |lease| {
+    let job = Job::new(Work::Promotion(None), String::new(), vec![span.clone()]);
+    let job = Lease::hold(connections, job, async |lease| {
         let predecessors = lease.predecessors().await?;
-        if predecessors.iter().any(|job| is_standby(job) && !job.checkpoint.is_empty()) {
+        if predecessors.iter().any(has_standby) {
             return Err(Error::TakenOver);
         }
         let (owner, spans) = (fence::new_owner(connections, lease).await?, std::slice::from_ref(span));

@@ -205,7 +205,7 @@ pub enum Error {
     #[error("the standby of {keys} has not caught up within {wait:?}; check `ferrite ctl standby status`")]
     NotCaughtUp { keys: Coverage, wait: Duration },
     #[error("{kind} job {id} holds some of the keys in the source; finish or remove it there")]
-    SourceBusy { kind: String, id: String },
+    SourceBusy { kind: pd::jobs::Kind, id: String },
 }
 
 /// Wraps an error in [`Error::Step`].

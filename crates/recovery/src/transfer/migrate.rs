@@ -6,6 +6,7 @@ use std::time::Duration;
 use backup::Progress;
 use base::Ts;
 use client::KeyRange;
+use pd::jobs::{self, Work};
 
 use super::checkpoint::{Checkpoint, HexKey, Job};
 use super::checks::{check_pair, check_source, first_key};
@@ -77,9 +78,7 @@ impl Migration<'_> {
         let subject = format!("cluster {}", from.pd().cluster_id());
         let job = Lease::hold(
             &to.connections,
-            proto::jobs::MIGRATE,
-            subject,
-            spans,
+            jobs::Job::new(Work::Migration { snapshot_ts: Ts(0) }, subject, spans),
             async |lease| match self.migrate(lease).await.map_err(Failure::Error)? {
                 migrated if migrated.comparison.differences == 0 => Ok(migrated),
                 migrated => Err(Failure::Differences(Box::new(migrated))),
@@ -110,7 +109,7 @@ impl Migration<'_> {
         source.ts = snapshot.ts;
         let (mut checkpoint, resumed) = self.start_or_resume(&source).await?;
         source.ts = Ts(checkpoint.snapshot_ts);
-        lease.set_snapshot_ts(source.ts);
+        lease.advance(Work::Migration { snapshot_ts: source.ts });
 
         let work = source.protect("migrate", SAFE_POINT_TTL, async {
             lease.set_progress(Progress::phase("copy"));

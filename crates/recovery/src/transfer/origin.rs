@@ -12,16 +12,16 @@ use backup::span;
 use base::Ts;
 use bytes::Bytes;
 use client::KeyRange;
+use pd::jobs::{Job, Jobs, Kind, RUNNING};
 use pd::role::Role;
 use proto::etcdserverpb::kv_client::KvClient;
-use proto::ferrite_backup::{Family, Job, Span, StandbyCheckpoint};
-use proto::jobs::{Jobs, PROMOTE, RESTORE, RUNNING};
+use proto::ferrite_backup::{Family, Span, StandbyCheckpoint};
 use proto::mvccpb::KeyValue;
 use storage::ApiVersion;
 use tonic::Code;
 
 use super::damage::find_damage;
-use super::standby_job::{checkpoint_of, is_standby, latest_checkpoint};
+use super::standby_job::{final_ts, is_standby, latest_checkpoint};
 use super::{Dataset, Error, KeySet, Result, Unready};
 use crate::breaks::{self, Break, Cause, History};
 use crate::migrate::checked_ts;
@@ -190,20 +190,22 @@ impl Survey {
 
     /// Returns true if the keys are valid at every time, until another job begins.
     pub fn is_settled(&self) -> bool {
-        self.begun.iter().all(|job| job.kind != RESTORE) && matches!(self.recovery_point(), Ok(None))
+        self.begun.iter().all(|job| job.kind() != Kind::Restore) && matches!(self.recovery_point(), Ok(None))
     }
 
     /// Fails if a restore is unfinished, or if a restore or a promotion has ended after `ts`.
     pub fn check_since(&self, ts: Ts) -> Result<(), Unready> {
-        if let Some(Job { id, .. }) = self.begun.iter().find(|job| job.kind == RESTORE) {
+        if let Some(Job { id, .. }) = self.begun.iter().find(|job| job.kind() == Kind::Restore) {
             return Err(Unready(format!(
                 "restore job {id} of the keys to read is unfinished; see `ferrite ctl job` in their cluster"
             )));
         }
-        let is_later = |job: &&Job| [RESTORE, PROMOTE].contains(&job.kind.as_str()) && job.ended_ms > ts.physical_ms();
+        let is_later = |job: &&Job| matches!(job.kind(), Kind::Restore | Kind::Promotion) && job.ended_ms > ts.physical_ms();
         match self.succeeded.iter().find(is_later) {
-            Some(Job { kind, id, .. }) => Err(Unready(format!(
-                "{kind} job {id} has changed the keys to read since timestamp {ts}"
+            Some(job) => Err(Unready(format!(
+                "{} job {} has changed the keys to read since timestamp {ts}",
+                job.kind(),
+                job.id
             ))),
             None => Ok(()),
         }
@@ -221,22 +223,21 @@ impl Survey {
             .confined
             .iter()
             .chain(since)
-            .filter(|job| job.kind == RESTORE || is_standby(job));
-        let inherited = self.begun.iter().filter(|job| is_standby(job));
-        let inherited = inherited.flat_map(|job| checkpoint_of(job).incomplete_keyspaces);
+            .filter(|job| job.kind() == Kind::Restore || is_standby(job));
+        let inherited = self.begun.iter().filter_map(|job| job.work.standby());
+        let inherited = inherited.flat_map(|state| state.incomplete_keyspaces.iter().copied());
         let own = jobs.filter_map(|job| Selection::keyspace_of(&job.spans));
         Vec::from_iter(BTreeSet::from_iter(own.chain(inherited)))
     }
 
     /// Returns the timestamp after the last write, if the keys were fenced for a switchover to the standby with this id.
     pub fn final_ts(&self, standby_id: &str) -> Option<Ts> {
-        let own = self.switched_over.iter().filter(|job| checkpoint_of(job).id == standby_id);
-        own.map(|job| Ts(job.snapshot_ts)).find(|ts| *ts > Ts(0))
+        self.switched_over.iter().find_map(|job| final_ts(job, standby_id))
     }
 
     /// Returns the last states of the standbys that were promoted.
     pub fn promotions(&self) -> impl Iterator<Item = StandbyCheckpoint> {
-        self.succeeded.iter().filter(|job| job.kind == PROMOTE).map(checkpoint_of)
+        self.succeeded.iter().filter_map(|job| job.work.standby().cloned())
     }
 
     /// Drops the claims of the jobs that do not hold a copy up.

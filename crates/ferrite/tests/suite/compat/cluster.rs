@@ -8,11 +8,13 @@ mod contents;
 mod site;
 mod write;
 
-use proto::jobs::{CONTINUOUS_BACKUP as LOG_JOB, RESTORE as RESTORE_JOB, STANDBY as STANDBY_JOB};
-
 use self::contents::*;
 use self::site::*;
 use super::*;
+
+const LOG_JOB: &str = "continuous-backup";
+const RESTORE_JOB: &str = "restore";
+const STANDBY_JOB: &str = "standby";
 
 /// The first release with backups and restores.
 const RESTORES: &str = "0.2.0";

@@ -275,5 +275,5 @@ fn tenants_leave_space_for_admins_and_all_clients_for_jobs() {
     assert_eq!(accepted(&|number| sized_put(Some(number), &format!("{number}/a"), 1024)), 12);
     assert_eq!(accepted(&|number| sized_put(None, &format!("admin/{number}"), 1024)), 3);
     grant(&mut bench, 100, 60);
-    must_put(&mut bench, proto::jobs::RUNNING, 100);
+    must_put(&mut bench, crate::jobs::RUNNING, 100);
 }

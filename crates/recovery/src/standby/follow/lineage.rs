@@ -4,11 +4,10 @@
 //! same from its source's jobs. A new follower stores its record before it reads. So of two that start at once, at least one sees
 //! the other.
 
-use prost::Message;
-use proto::ferrite_backup::{Job, StandbyCheckpoint, StandbySource};
+use pd::jobs::Job;
+use proto::ferrite_backup::StandbySource;
 
 use crate::standby::Route;
-use crate::transfer::standby_job::is_standby;
 use crate::transfer::{Error, Result};
 
 const UPSTREAM_MAX: usize = 64;
@@ -32,15 +31,13 @@ pub(super) fn upstream_of<'j>(route: &Route, jobs: impl IntoIterator<Item = &'j 
 
 /// Fails if the jobs follow exactly `target`.
 fn upstream<'j>(jobs: impl IntoIterator<Item = &'j Job>, target: &StandbySource) -> Result<Vec<StandbySource>> {
-    let standbys = jobs.into_iter().filter(|job| is_standby(job));
-    let states = standbys.filter_map(|job| StandbyCheckpoint::decode(job.checkpoint.clone()).ok());
     let mut found = Vec::new();
-    for state in states.filter(|state| !state.id.is_empty()) {
+    for state in jobs.into_iter().filter_map(|job| job.work.standby()) {
         found.push(StandbySource {
             cluster_id: state.source_cluster_id,
             keyspace_id: state.source_keyspace_id,
         });
-        found.extend(state.upstream);
+        found.extend(&state.upstream);
     }
     if found.contains(target) {
         return Err(Error::Cycle);
@@ -53,7 +50,8 @@ fn upstream<'j>(jobs: impl IntoIterator<Item = &'j Job>, target: &StandbySource)
 
 #[cfg(test)]
 mod tests {
-    use proto::jobs::{STANDBY, UNFINISHED};
+    use pd::jobs::{UNFINISHED, Work};
+    use proto::ferrite_backup::StandbyCheckpoint;
 
     use super::*;
     use crate::transfer::origin::tests::{job, survey};
@@ -67,7 +65,8 @@ mod tests {
             upstream: vec![source(1, None)],
             ..StandbyCheckpoint::default()
         };
-        let follow = |prefix, target| upstream(&survey(&[(UNFINISHED, &job(STANDBY, prefix, &state))]).begun, &target).ok();
+        let work = Work::Standby(Some(state.into()));
+        let follow = |prefix, target| upstream(&survey(&[(UNFINISHED, &job(work.clone(), prefix))]).begun, &target).ok();
         assert_eq!(follow("a", source(2, None)), None);
         assert_eq!(follow("a", source(1, None)), None);
         assert_eq!(follow("a", source(1, Some(7))), Some(vec![source(1, None), source(2, None)]));

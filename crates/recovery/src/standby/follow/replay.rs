@@ -19,7 +19,6 @@ use super::{CopyPlan, Session};
 use crate::follower::{PROGRESS_INTERVAL, Pending};
 use crate::standby::source_clock::SourceClock;
 use crate::transfer::origin::Survey;
-use crate::transfer::standby_job::{checkpoint_of, is_standby};
 use crate::transfer::{Error, Notice, Result};
 
 /// A standby that is following stores a new recovery point every two seconds.
@@ -215,8 +214,9 @@ impl Replay<'_> {
 
 /// Returns the state of the source's standby whose recovery point is `ts`.
 fn state_at(survey: &Survey, ts: Ts) -> Option<StandbyCheckpoint> {
-    let standbys = survey.begun.iter().filter(|job| is_standby(job)).map(checkpoint_of);
+    let standbys = survey.begun.iter().filter_map(|job| job.work.standby());
     standbys
         .filter(|state| state.target_ts == ts.0)
         .max_by_key(|state| state.tenants_ts)
+        .cloned()
 }

@@ -2,8 +2,9 @@
 
 use backup::Coverage;
 use base::Ts;
+use pd::jobs::Job;
 use pd::role::Role;
-use proto::ferrite_backup::{Job, StandbyCheckpoint, StandbyLink};
+use proto::ferrite_backup::{StandbyCheckpoint, StandbyLink};
 use storage::ApiVersion;
 
 use super::host::Host;
@@ -15,7 +16,7 @@ use crate::standby::{Route, safe_point_name, source_clock};
 use crate::transfer::checks::check_source;
 use crate::transfer::origin::{Origin, Snapshot};
 use crate::transfer::source::Source;
-use crate::transfer::standby_job::{checkpoint_of, is_standby};
+use crate::transfer::standby_job::is_standby;
 use crate::transfer::{Context, Error, Notice, Result, Unready};
 
 impl Group<'_> {
@@ -133,7 +134,7 @@ impl Session<'_> {
         self.store_upstream(survey.begun.iter().chain(&survey.confined).chain(&survey.starting))
             .await?;
         if let Some(job) = survey.starting.iter().find(|job| is_standby(job)) {
-            return Err(Unready(format!("{} job {} is starting in the source", job.kind, job.id)).into());
+            return Err(Unready(format!("{} job {} is starting in the source", job.kind(), job.id)).into());
         }
         self.origin.snapshot().await
     }
@@ -146,21 +147,26 @@ fn is_unrelated(route: &Route, promotion: &Job) -> bool {
     is_finished
         && route.to.keyspace_id.is_some()
         && Coverage::of(ApiVersion::V2, &promotion.spans) == Coverage::default()
-        && checkpoint_of(promotion).source_cluster_id != route.from.pd().cluster_id()
+        && promotion
+            .work
+            .standby()
+            .is_none_or(|state| state.source_cluster_id != route.from.pd().cluster_id())
 }
 
 /// Returns the source's promotion if the target's `jobs` show that it has switched over to that source. Following loses nothing
 /// then.
 async fn successor(route: &Route, jobs: &[Job]) -> Result<Option<StandbyCheckpoint>> {
-    let is_own =
-        |job: &&Job| Role::of(job) == Role::Fenced && job.snapshot_ts > 0 && job.spans == std::slice::from_ref(&route.span);
-    let Some(job) = jobs.iter().find(is_own) else {
-        return Ok(None);
-    };
-    let (id, survey) = (checkpoint_of(job).id, Origin::new(&route.from, &route.range).survey().await?);
+    let mut own = jobs.iter().filter(|job| job.spans == std::slice::from_ref(&route.span));
+    let closed = own.find_map(|job| {
+        job.work
+            .fence()
+            .and_then(|fence| Some((&fence.standby_id, fence.phase.final_ts()?)))
+    });
+    let Some((id, final_ts)) = closed else { return Ok(None) };
+    let survey = Origin::new(&route.from, &route.range).survey().await?;
     Ok(survey
         .promotions()
-        .find(|promoted| promoted.id == id && promoted.source_ts >= job.snapshot_ts))
+        .find(|promoted| promoted.id == *id && Ts(promoted.source_ts) >= final_ts))
 }
 
 /// A follower must not overwrite a standby with an empty cluster that has taken the address of the lost source.

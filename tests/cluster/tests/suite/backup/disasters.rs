@@ -63,7 +63,7 @@ async fn must_catch_up_all(standby: &Clients, primary: &Clients) {
     );
     wait_until("the standby", async || {
         let running = recovery::lease::list(&connections).await.unwrap().running;
-        running.iter().filter(|job| Ts(job.recoverable_ts) >= now).count() == 2
+        running.iter().filter(|job| job.work.recoverable_ts() >= now).count() == 2
     })
     .await;
 }

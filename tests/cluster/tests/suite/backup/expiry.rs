@@ -53,7 +53,7 @@ async fn backups_files_and_standbys_carry_expiries() {
     // The copy finds an equal value with another expiry.
     copy.put_until("later", LATER - 1).await;
     let follower = follow_source(&target, &source, &["--txn", "--yes"]);
-    must_catch_up(proto::jobs::STANDBY, &copy, &primary).await;
+    must_catch_up(super::follower::STANDBY, &copy, &primary).await;
     primary.put_until("new", LATER + 1).await;
     primary.put_until("exact", LATER + 2).await;
     must_stop(follower);

@@ -116,7 +116,7 @@ fn ts_of(outcome: &Value, field: &str) -> Ts {
 async fn crash(cluster: &Cluster, command: Background) {
     drop(command);
     let mut etcd = KvClient::connect(format!("http://{}", cluster.endpoints()[0])).await.unwrap();
-    let running = client::KeyRange::prefix(proto::jobs::RUNNING);
+    let running = client::KeyRange::prefix(pd::jobs::RUNNING);
     let request = DeleteRangeRequest {
         key: running.start,
         range_end: running.end,
@@ -139,14 +139,14 @@ async fn record_first_check(cluster: &Cluster, clients: &Clients, to_ts: Ts) -> 
 async fn record(cluster: &Cluster, to_ts: Ts, Ts(start_ts): Ts, Ts(commit_ts): Ts) {
     let job = Job {
         id: start_ts.to_string(),
-        kind: proto::jobs::FLASHBACK.to_owned(),
+        kind: "flashback".to_owned(),
         spans: vec![Selection::client_span(None, &client::KeyRange::default(), true)],
         snapshot_ts: to_ts.0,
         checkpoint: FlashbackCheckpoint { start_ts, commit_ts }.encode_to_vec().into(),
         ..Job::default()
     };
     let request = PutRequest {
-        key: format!("{}{}", proto::jobs::UNFINISHED, job.id).into(),
+        key: format!("{}{}", pd::jobs::UNFINISHED, job.id).into(),
         value: job.encode_to_vec().into(),
         ..PutRequest::default()
     };

@@ -43,7 +43,9 @@ pub async fn must_catch_up(kind: &str, host: &Clients, source: &Clients) -> Ts {
     let (now, connections) = (source.txn.timestamp().await.unwrap(), Connections::new(host.txn.pd()));
     wait_until(kind, async || {
         let running = lease::list(&connections).await.unwrap().running;
-        running.iter().any(|job| job.kind == kind && Ts(job.recoverable_ts) >= now)
+        running
+            .iter()
+            .any(|job| job.kind().name() == kind && job.work.recoverable_ts() >= now)
     })
     .await;
     now

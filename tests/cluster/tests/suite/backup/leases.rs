@@ -4,10 +4,10 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Wake, Waker};
 
 use client::KeyRange;
+use pd::jobs::{Job, RUNNING, Work};
 use proto::etcdserverpb::kv_client::KvClient;
 use proto::etcdserverpb::lease_client::LeaseClient;
 use proto::etcdserverpb::{DeleteRangeRequest, LeaseLeasesRequest, LeaseRevokeRequest};
-use proto::jobs::{BACKUP, RESTORE, RUNNING};
 use recovery::lease::{self, Lease};
 use recovery::{Connections, Selection};
 
@@ -51,7 +51,7 @@ async fn a_resumed_restore_notices_changes_since_the_interruption() {
     must_succeed(&target, &["job", "forget", id.as_str().unwrap(), "--yes"]);
     // The rejected backup is reported until it is removed too.
     assert_eq!(column(&target, &["job"], "state"), ["failed"]);
-    super::follower::forget(&target, BACKUP);
+    super::follower::forget(&target, "backup");
     assert!(column(&target, &["job"], "state").is_empty() && !has_open_restore(&clients).await);
 
     interrupt_and_change().await;
@@ -102,10 +102,14 @@ async fn a_second_job_is_rejected_until_the_first_has_died() {
     assert!(!has_open_restore(&Clients::of(&target).await).await);
 }
 
+fn restore() -> Work {
+    Work::restore(Ts(1))
+}
+
 /// Runs a job on the keys with `prefix` up to its first change, and then ends it.
-async fn run_job(connections: &Connections, kind: &str, prefix: &'static str, succeeds: bool) {
+async fn run_job(connections: &Connections, work: Work, prefix: &'static str, succeeds: bool) {
     let spans = vec![Selection::client_span(None, &KeyRange::prefix(prefix), true)];
-    let job = Lease::hold(connections, kind, String::new(), spans, async |lease| {
+    let job = Lease::hold(connections, Job::new(work, String::new(), spans), async |lease| {
         lease.begin().await?;
         if succeeds { Ok(()) } else { Err(backup::Error::Standby) }
     });
@@ -116,11 +120,15 @@ async fn run_job(connections: &Connections, kind: &str, prefix: &'static str, su
 async fn begins_after(connections: &Connections, meanwhile: impl Future<Output = ()>) -> bool {
     let (paused, resumed) = (tokio::sync::Notify::new(), tokio::sync::Notify::new());
     let spans = vec![Selection::client_span(None, &KeyRange::prefix("a"), true)];
-    let mut job = Box::pin(Lease::hold(connections, RESTORE, String::new(), spans, async |lease| {
-        paused.notify_one();
-        resumed.notified().await;
-        lease.begin().await
-    }));
+    let mut job = Box::pin(Lease::hold(
+        connections,
+        Job::new(restore(), String::new(), spans),
+        async |lease| {
+            paused.notify_one();
+            resumed.notified().await;
+            lease.begin().await
+        },
+    ));
     // A future that is not polled is like a stopped process.
     tokio::select! {
         outcome = &mut job => panic!("the job ended early: {outcome:?}"),
@@ -146,21 +154,21 @@ async fn an_expired_lease_is_taken_again_only_if_no_job_has_changed_the_keys() {
     let cluster = Cluster::one(&[]);
     let connections = &Connections::new(Clients::of(&cluster).await.txn.pd());
     assert!(begins_after(connections, async {}).await);
-    assert!(begins_after(connections, run_job(connections, BACKUP, "a", true)).await);
-    assert!(!begins_after(connections, run_job(connections, RESTORE, "a", true)).await);
+    assert!(begins_after(connections, run_job(connections, Work::backup(), "a", true)).await);
+    assert!(!begins_after(connections, run_job(connections, restore(), "a", true)).await);
     let hidden = async {
-        run_job(connections, RESTORE, "a", true).await;
-        run_job(connections, RESTORE, "b", true).await;
+        run_job(connections, restore(), "a", true).await;
+        run_job(connections, restore(), "b", true).await;
     };
     assert!(!begins_after(connections, hidden).await);
     let forgotten = async {
-        run_job(connections, RESTORE, "a", false).await;
+        run_job(connections, restore(), "a", false).await;
         let job = lease::list(connections).await.unwrap().unfinished.remove(0);
         assert!(lease::forget(connections, &job).await.unwrap());
     };
     assert!(!begins_after(connections, forgotten).await);
-    assert!(begins_after(connections, run_job(connections, RESTORE, "b", false)).await);
-    assert!(!begins_after(connections, run_job(connections, RESTORE, "a", false)).await);
+    assert!(begins_after(connections, run_job(connections, restore(), "b", false)).await);
+    assert!(!begins_after(connections, run_job(connections, restore(), "a", false)).await);
 }
 
 #[derive(Default)]
@@ -177,7 +185,7 @@ impl Wake for Woken {
 async fn a_lease_that_expires_before_its_first_use_is_replaced() {
     let cluster = Cluster::one(&[]);
     let connections = &Connections::new(Clients::of(&cluster).await.txn.pd());
-    let (mut job, woken) = (Box::pin(run_job(connections, RESTORE, "a", true)), Arc::<Woken>::default());
+    let (mut job, woken) = (Box::pin(run_job(connections, restore(), "a", true)), Arc::<Woken>::default());
     // The job has connections of its own, and advances by one response at a time until it has a lease.
     let other = Connections::new(Clients::of(&cluster).await.txn.pd());
     let id = loop {

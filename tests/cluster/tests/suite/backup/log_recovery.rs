@@ -3,7 +3,7 @@
 use backup::log::Log;
 use backup::log::name::SegmentKind;
 use base::WallTime;
-use proto::ferrite_backup::Job;
+use pd::jobs::{Job, Kind, Work};
 use recovery::breaks::Holder;
 use recovery::{Connections, Selection, breaks, lease};
 
@@ -15,7 +15,7 @@ use super::*;
 /// Returns the job of the only running follower.
 async fn running_job(clients: &Clients) -> Job {
     let mut running = lease::list(&Connections::new(clients.txn.pd())).await.unwrap().running;
-    running.retain(|job| job.kind == CONTINUOUS_BACKUP);
+    running.retain(|job| job.kind() == Kind::Log);
     assert_eq!(running.len(), 1, "{running:?}");
     running.remove(0)
 }
@@ -68,7 +68,7 @@ async fn no_time_inside_a_restore_or_before_a_recovery_is_offered() {
     let resumed = now().await;
     let is_logged = async || intervals(&source, &[&url], "window").iter().any(|(_, to)| *to >= resumed.0);
     wait_until("the log to continue", is_logged).await;
-    assert!(Ts(running_job(&clients).await.recoverable_ts) < opened);
+    assert!(Ts(running_job(&clients).await.work.recoverable_ts().0) < opened);
     must_fail(&target, &restore(&url, &inside, &[]), 2, "because of a restore");
     must_fail(&target, &restore(&url, "latest", &[]), 0, "inside an unfinished restore");
     must_succeed(&target, &restore(&url, &inside, &["--prefix", "z"]));
@@ -140,7 +140,10 @@ async fn a_follower_heals_holes_rollbacks_and_remounts_and_keeps_its_job() {
     write(&clients, "key", "6").await;
     wait_until("the alert to end", async || !is_retrying().await).await;
     let healed = running_job(&clients).await;
-    assert_eq!((healed.id, healed.log_id), (job.id, job.log_id));
+    let (Work::Log(new), Work::Log(old)) = (healed.work, job.work) else {
+        unreachable!()
+    };
+    assert_eq!((healed.id, new.id), (job.id, old.id));
     must_stop(follower);
     assert_eq!(must_succeed(&cluster, &["backup", "verify", &log])["holes"], 0);
     must_succeed(&cluster, &restore(&url, &in_hole, &["--into-prefix", "a-"]));

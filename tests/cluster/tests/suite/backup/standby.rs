@@ -29,7 +29,7 @@ async fn must_both_catch_up(standby: &Clients, primary: &Clients) {
     let (now, connections) = (primary.txn.timestamp().await.unwrap(), Connections::new(standby.txn.pd()));
     wait_until("both followers", async || {
         let running = lease::list(&connections).await.unwrap().running;
-        running.iter().filter(|job| Ts(job.recoverable_ts) >= now).count() == 2
+        running.iter().filter(|job| job.work.recoverable_ts() >= now).count() == 2
     })
     .await;
 }

@@ -2,7 +2,6 @@
 
 use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
 
-use base::Ts;
 use rustix::process::Signal;
 use tempfile::TempDir;
 use test_cluster::{Ctl, Wait};
@@ -104,7 +103,7 @@ impl Site {
             let jobs = recovery::lease::list(&connections).await.unwrap().running;
             if jobs
                 .iter()
-                .filter(|job| job.kind == kind && Ts(job.recoverable_ts) >= now)
+                .filter(|job| job.kind().name() == kind && job.work.recoverable_ts() >= now)
                 .count()
                 == N
             {

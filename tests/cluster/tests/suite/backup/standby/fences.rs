@@ -38,11 +38,14 @@ async fn only_the_follower_writes_before_the_promotion_and_only_applications_aft
     // As if the promotions had been killed after they lifted the fences.
     let connections = Connections::new(standby.txn.pd());
     for job in lease::list(&connections).await.unwrap().succeeded {
-        let interrupted = Lease::hold(&connections, &job.kind, String::new(), job.spans.clone(), async |lease| {
-            lease.set_checkpoint(job.checkpoint.clone());
-            lease.begin().await?;
-            Err::<(), _>(backup::Error::LeaseLost)
-        });
+        let interrupted = Lease::hold(
+            &connections,
+            pd::jobs::Job::new(job.work, String::new(), job.spans),
+            async |lease| {
+                lease.begin().await?;
+                Err::<(), _>(backup::Error::LeaseLost)
+            },
+        );
         interrupted.await.unwrap_err();
     }
     assert_eq!(column(&target, &["promote", "--yes"], "undone_keys"), [0, 0]);

@@ -1,7 +1,6 @@
 //! Breaks in the history of the source and of the standby, and changes that the source's feed omits.
 
-use prost::Message;
-use proto::ferrite_backup::{Job, StandbyCheckpoint};
+use pd::jobs::{Job, Work};
 use proto::pdpb::pd_client::PdClient;
 use proto::pdpb::pd_server::{Pd, PdServer};
 use proto::pdpb::{GetMembersRequest, GetMembersResponse, PutStoreRequest};
@@ -33,8 +32,8 @@ async fn must_read_feed(standby: &Clients, primary: &Clients) -> Vec<Job> {
     let (now, connections) = (primary.txn.timestamp().await.unwrap(), Connections::new(standby.txn.pd()));
     let running = async || lease::list(&connections).await.unwrap().running;
     let has_read = |job: &Job| {
-        let state = StandbyCheckpoint::decode(job.checkpoint.clone()).unwrap();
-        Ts(state.applied_ts) >= now || (job.phase == "wait" && job.retrying.contains("is unfinished"))
+        let state = job.work.standby().unwrap();
+        Ts(state.applied_ts) >= now || (job.activity.name == "wait" && job.retrying.contains("is unfinished"))
     };
     wait_until("the feed", async || running().await.iter().all(has_read)).await;
     running().await
@@ -51,26 +50,30 @@ async fn nothing_copies_an_unfinished_restore_whether_or_not_it_records_a_break(
     must_both_catch_up(&standby, &primary).await;
 
     for (has_break, old, new) in [(true, "old", "first"), (false, "first", "second")] {
-        let restore = Lease::hold(&connections, "restore", String::new(), spans.to_vec(), async |lease| {
-            lease.begin().await?;
-            let (began, restorer) = if has_break {
-                close_as(Holder::Restore, &source, &spans).await
-            } else {
-                (primary.now().await, Clients::of(&source).await)
-            };
-            restorer.raw.delete_range("a".."b").await?;
-            restorer.commit(&[("a", None)]).await;
-            let deleted = primary.txn.timestamp().await?;
-            export_must_fail(&source, &["--txn"], "is unfinished");
-            export_must_fail(&source, &[], "is unfinished");
-            // The second wait outlasts the confirmation of a point.
-            must_read_feed(&standby, &primary).await;
-            let jobs = must_read_feed(&standby, &primary).await;
-            assert!(jobs.iter().all(|job| Ts(job.recoverable_ts) < deleted), "{jobs:?}");
-            assert_eq!(as_follower(&target).await.raw_pairs().await, pairs(&[("a", old)]));
-            restorer.put_both("a", new).await;
-            breaks::reopen(&connections, &spans, Holder::Restore, began).await
-        });
+        let restore = Lease::hold(
+            &connections,
+            Job::new(Work::restore(Ts(1)), String::new(), spans.to_vec()),
+            async |lease| {
+                lease.begin().await?;
+                let (began, restorer) = if has_break {
+                    close_as(Holder::Restore, &source, &spans).await
+                } else {
+                    (primary.now().await, Clients::of(&source).await)
+                };
+                restorer.raw.delete_range("a".."b").await?;
+                restorer.commit(&[("a", None)]).await;
+                let deleted = primary.txn.timestamp().await?;
+                export_must_fail(&source, &["--txn"], "is unfinished");
+                export_must_fail(&source, &[], "is unfinished");
+                // The second wait outlasts the confirmation of a point.
+                must_read_feed(&standby, &primary).await;
+                let jobs = must_read_feed(&standby, &primary).await;
+                assert!(jobs.iter().all(|job| job.work.recoverable_ts() < deleted), "{jobs:?}");
+                assert_eq!(as_follower(&target).await.raw_pairs().await, pairs(&[("a", old)]));
+                restorer.put_both("a", new).await;
+                breaks::reopen(&connections, &spans, Holder::Restore, began).await
+            },
+        );
         restore.await.unwrap();
         must_both_catch_up(&standby, &primary).await;
         as_follower(&target).await.must_both_be(&[("a", new)]).await;

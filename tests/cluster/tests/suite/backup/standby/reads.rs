@@ -1,6 +1,7 @@
 //! What a standby and a fenced cluster let their clients read.
 
 use client::ErrorCode;
+use pd::jobs::{Job, Work};
 use recovery::breaks::Holder;
 
 use super::super::restore_checks::close_as;
@@ -47,6 +48,42 @@ async fn a_standby_and_a_fenced_cluster_serve_only_their_recovery_points() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 #[ignore = "slow: a backup scenario on real clusters"]
+async fn the_backups_and_the_log_of_a_fenced_cluster_end_at_its_switchover() {
+    let (source, target, backups) = (Cluster::one_short(&[]), Cluster::one_short(&[]), Backups::new());
+    let (primary, standby, log) = (Clients::of(&source).await, Clients::of(&target).await, backups.at("log"));
+    let _log = follow_log(&source, &log, &[]);
+    primary.put_both("a", "last").await;
+    let _followers = follow_both(&target, &source);
+    must_catch_up(CONTINUOUS_BACKUP, &primary, &primary).await;
+    must_both_catch_up(&standby, &primary).await;
+    run(
+        &target,
+        &["standby", "switch-over", "--from", &source.endpoints()[0], "--yes"],
+        0,
+    );
+    let create = |name| must_succeed(&source, &["backup", "create", "--to", &backups.at(name)]);
+    let first = create("first");
+    must_catch_up(CONTINUOUS_BACKUP, &primary, &primary).await;
+    let late = must_catch_up(CONTINUOUS_BACKUP, &primary, &primary).await;
+    must_catch_up(CONTINUOUS_BACKUP, &primary, &primary).await;
+    assert_eq!(create("second")["time"], first["time"]);
+
+    let restore = ["restore", "--yes", "--from"];
+    let stderr = run(&target, &[&restore[..], &[&backups.at("second")]].concat(), 0).stderr;
+    assert!(String::from_utf8(stderr).unwrap().contains("a fenced cluster"));
+    must_fail(
+        &target,
+        &[&restore[..], &[&log, "--to-time", &late.to_string()]].concat(),
+        2,
+        "a switchover",
+    );
+    let latest = must_succeed(&target, &[&restore[..], &[&log, "--to-time", "latest"]].concat());
+    assert!(snapshot_ts(&latest) < snapshot_ts(&first), "{latest}");
+    standby.must_both_be(&[("a", "last")]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[ignore = "slow: a backup scenario on real clusters"]
 async fn a_keyspace_that_its_source_is_restoring_stays_incomplete_in_a_standby() {
     let v2 = ["--api-version", "v2"];
     let (source, target, backups) = (Cluster::one_short(&v2), Cluster::one_short(&v2), Backups::new());
@@ -59,11 +96,15 @@ async fn a_keyspace_that_its_source_is_restoring_stays_incomplete_in_a_standby()
     }
     let primary = Clients::of_keyspace(&source, "blog").await;
     let (connections, spans) = (Connections::new(primary.txn.pd()), backup::span::of_keyspace(ids[0]));
-    let interrupted = Lease::hold(&connections, "restore", String::new(), spans.to_vec(), async |lease| {
-        lease.begin().await?;
-        close_as(Holder::Restore, &source, &spans).await;
-        Err::<(), _>(backup::Error::LeaseLost)
-    });
+    let interrupted = Lease::hold(
+        &connections,
+        Job::new(Work::restore(Ts(1)), String::new(), spans.to_vec()),
+        async |lease| {
+            lease.begin().await?;
+            close_as(Holder::Restore, &source, &spans).await;
+            Err::<(), _>(backup::Error::LeaseLost)
+        },
+    );
     interrupted.await.unwrap_err();
 
     let follower = Background::ctl(&target, &["standby", "follow", "--from", &source.endpoints().join(",")]);

@@ -1,7 +1,7 @@
 //! Standbys and restores apply the changes of keyspaces and quotas when their data reaches them.
 
-use prost::Message;
-use proto::ferrite_backup::{DueEdit, StandbyCheckpoint};
+use pd::jobs::{Job, Work};
+use proto::ferrite_backup::DueEdit;
 use proto::ferrite_tenant::Edit;
 use proto::keyspacepb::KeyspaceState::{self, Archived, Disabled, Enabled, Tombstone};
 use proto::kvrpcpb::{ApiVersion, BatchRollbackRequest, Mutation, PrewriteRequest};
@@ -173,7 +173,7 @@ async fn a_promotion_applies_the_changes_that_a_killed_follower_had_stored_with_
     let connections = Connections::new(west.1.txn.pd());
     let jobs = lease::list(&connections).await.unwrap().unfinished;
     let job = jobs.iter().find(|job| job.spans[0].family() == Family::Txn).unwrap();
-    let mut state = StandbyCheckpoint::decode(job.checkpoint.clone()).unwrap();
+    let mut state = job.work.standby().unwrap().clone();
     let mut shop = west.tenants().await.keyspaces.pop().unwrap();
     shop.set_state(Disabled);
     state.due = Some(DueEdit {
@@ -183,8 +183,8 @@ async fn a_promotion_applies_the_changes_that_a_killed_follower_had_stored_with_
         }),
         previous_ts: state.source_ts,
     });
-    let killed = Lease::hold(&connections, STANDBY, job.subject.clone(), job.spans.clone(), async |lease| {
-        lease.set_checkpoint(state.encode_to_vec().into());
+    let job = Job::new(Work::Standby(Some(state.into())), job.subject.clone(), job.spans.clone());
+    let killed = Lease::hold(&connections, job, async |lease| {
         lease.begin().await?;
         Err::<(), _>(backup::Error::LeaseLost)
     });

@@ -102,7 +102,7 @@ async fn wait_for_standby(target: &Secure, source: &Secure) {
     let connections = Connections::new(target.txn("ops", keyspace(0)).await.pd());
     wait_until("the standby catches up", async || {
         let running = lease::list(&connections).await.unwrap().running;
-        running.iter().filter(|job| job.recoverable_ts >= now.0).count() == 2
+        running.iter().filter(|job| job.work.recoverable_ts() >= now).count() == 2
     })
     .await;
 }

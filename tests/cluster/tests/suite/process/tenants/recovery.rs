@@ -43,7 +43,7 @@ async fn must_catch_up(host: &Secure, source: &Secure) {
     let connections = Connections::new(host.txn("ops", api()).await.pd());
     wait_until("the followers catch up", async || {
         let running = lease::list(&connections).await.unwrap().running;
-        !running.is_empty() && running.iter().all(|job| job.recoverable_ts >= now.0)
+        !running.is_empty() && running.iter().all(|job| job.work.recoverable_ts() >= now)
     })
     .await;
 }
