@@ -98,6 +98,10 @@ impl Model {
         } else {
             Vec::from_iter((1..pair.first.action.variants()).map(|variant| (None, variant)))
         };
+        whole.counts.add("(pairs)", "pairs", 1);
+        whole
+            .counts
+            .add("(pairs)", "sequences without a stride", 1 + cases.len() as u64);
         let cases = cases.into_iter().skip(pair.seed as usize % stride).step_by(stride);
         iter::once(whole).chain(cases.map(move |(at, variant)| self.replay(pair.seed, pair.sequence(at, variant))))
     }
