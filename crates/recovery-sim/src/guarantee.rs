@@ -1,8 +1,8 @@
 //! [`Guarantee`]: a promise of the product that the model checks by name, and when it is due. It is pure.
 //!
 //! A guarantee with a gate does not hold during an upgrade. It holds afterwards, unless one of its jobs has started before the
-//! upgrade was finished. For example, a standby that has started at the old level has no closed range, and may serve reads for the
-//! rest of the run. Everything that the model checks without a name holds at every level.
+//! upgrade was finished. For example, a standby that has started at the old level has no closed range, and may serve reads for
+//! the rest of the run. Everything that the model checks without a name holds at every level.
 
 use std::fmt;
 use std::str::FromStr;

@@ -1,7 +1,7 @@
 //! [`Pair`]: two operations in order, each in a cluster of some role, and the table from which all pairs follow. It is pure.
 //!
-//! A pair's sequence prepares what both operations need, and then performs them. This one flashes a primary back while a backup of
-//! its standby is paused:
+//! A pair's sequence prepares what both operations need, and then performs them. This one flashes a primary back while a backup
+//! of its standby is paused:
 //!
 //! ```text
 //! standby,backup:on=1:dir=1:pause@57,flashback:pick=3
@@ -119,8 +119,8 @@ impl Pair {
 
     /// Returns the sequence in which the first operation has this interruption.
     ///
-    /// `variant` varies the second operation. It also varies a first one that cannot be interrupted, such as the step of its commit
-    /// at which a client dies.
+    /// `variant` varies the second operation. It also varies a first one that cannot be interrupted, such as the step of its
+    /// commit at which a client dies.
     pub fn sequence(&self, interruption: Option<Interruption>, variant: usize) -> Sequence {
         let [mut first, mut second] = self.steps;
         first.interruption = interruption;

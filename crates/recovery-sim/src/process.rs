@@ -33,9 +33,11 @@ thread_local!(static EXECUTOR: RefCell<Option<Rc<Executor>>> = const { RefCell::
 /// A part that collects the coverage sites of a run.
 pub type Sites = Arc<Mutex<BTreeSet<&'static str>>>;
 
-/// A part that collects the *turning points* of a command: the numbers of its messages that may change something, and of its last one.
+/// A part that collects the *turning points* of a command: the numbers of its messages that may change something, and of its last
+/// one.
 ///
-/// A kill anywhere between two of them leaves the same state. A pause just before one lets the command act on all that it has read.
+/// A kill anywhere between two of them leaves the same state. A pause just before one lets the command act on all that it has
+/// read.
 #[derive(Clone, Default)]
 pub struct Turning(Arc<Mutex<(BTreeSet<u32>, Option<u32>)>>);
 
@@ -206,8 +208,8 @@ impl Process {
         }
     }
 
-    /// Lets this many messages of the process and its descendants pass, and pauses the one that sends or receives the next. There is
-    /// one trap at a time, and dropping the result removes it.
+    /// Lets this many messages of the process and its descendants pass, and pauses the one that sends or receives the next. There
+    /// is one trap at a time, and dropping the result removes it.
     pub fn trap(self, messages: u32) -> oneshot::Receiver<Trapped> {
         let (sender, receiver) = oneshot::channel();
         executor().trap.replace(Some(Trap {

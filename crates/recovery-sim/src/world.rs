@@ -1,7 +1,7 @@
 //! [`World`]: the clusters and the bucket of one sequence, and what the model knows about them.
 //!
-//! One task performs the steps and the applications' reads and writes in turn. Commands, followers and agents are processes of their
-//! own, and run meanwhile.
+//! One task performs the steps and the applications' reads and writes in turn. Commands, followers and agents are processes of
+//! their own, and run meanwhile.
 
 mod agent;
 mod backups;
@@ -224,7 +224,8 @@ impl World {
         }
     }
 
-    /// Checks that every cluster serves the data of its history, that every primary accepts a write, and that no needed backup is gone.
+    /// Checks that every cluster serves the data of its history, that every primary accepts a write, and that no needed backup is
+    /// gone.
     async fn check(&mut self) -> Result<()> {
         self.await_storage().await?;
         for on in 0..self.clusters.len() {

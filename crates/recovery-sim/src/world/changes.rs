@@ -117,8 +117,8 @@ impl World {
         self.pursue_change(step.on, is_first).await
     }
 
-    /// Prepares the end of a pause, in which another step may have finished the paused command's change. Returns false if the model
-    /// cannot tell what the command may do then.
+    /// Prepares the end of a pause, in which another step may have finished the paused command's change. Returns false if the
+    /// model cannot tell what the command may do then.
     pub(super) async fn resume_change(&mut self) -> Result<bool> {
         let Some(own) = self.turn.change.clone() else {
             return Ok(true);

@@ -1,7 +1,7 @@
 //! A client that dies during a commit across two regions, and a writer whose keys have an order.
 //!
-//! The client sends the requests of TiKV's protocol itself, so the model knows whether it has committed without reading its keys. A
-//! read would resolve the locks that the following jobs are meant to meet.
+//! The client sends the requests of TiKV's protocol itself, so the model knows whether it has committed without reading its keys.
+//! A read would resolve the locks that the following jobs are meant to meet.
 
 use std::time::Duration;
 

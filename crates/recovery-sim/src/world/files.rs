@@ -1,7 +1,7 @@
 //! What happens to the files in the bucket, and what the commands must notice of it.
 //!
-//! One missing or corrupt file must be noticed. Several, or a rollback, can leave a directory that is valid in itself. After those,
-//! the model only requires that whatever is restored has existed.
+//! One missing or corrupt file must be noticed. Several, or a rollback, can leave a directory that is valid in itself. After
+//! those, the model only requires that whatever is restored has existed.
 
 use std::time::Duration;
 

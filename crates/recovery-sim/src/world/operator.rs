@@ -180,8 +180,8 @@ impl World {
         self.drive(span, pending::<()>()).await.map(drop)
     }
 
-    /// Waits for `work`, while the applications run and the step's interruption may happen. Returns `None` after `limit`, not counting
-    /// the interruption.
+    /// Waits for `work`, while the applications run and the step's interruption may happen. Returns `None` after `limit`, not
+    /// counting the interruption.
     pub(super) async fn drive<T>(&mut self, limit: Duration, work: impl Future<Output = T>) -> Result<Option<T>> {
         let (mut work, mut deadline) = (pin!(work), runtime::now() + limit);
         let after = |pause: Duration| runtime::now() + pause * below(100) as u32 / 50;
@@ -246,7 +246,8 @@ impl World {
         }
     }
 
-    /// Performs the next step while a process is paused. That step treats a paused command like an abandoned one, and may finish it.
+    /// Performs the next step while a process is paused. That step treats a paused command like an abandoned one, and may finish
+    /// it.
     async fn perform_next_meanwhile(&mut self, trapped: Trapped) -> Result<()> {
         let (on, process, paused) = (self.turn.step.on, trapped.process, Rc::new(Cell::new(Some(trapped))));
         let shared = paused.clone();

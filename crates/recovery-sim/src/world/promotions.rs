@@ -83,8 +83,8 @@ impl World {
         Ok(())
     }
 
-    /// Prepares the end of a pause, in which another step may have changed the pair from what it was `before`. Returns false if an
-    /// operator would have killed the paused command first, because it could undo that step.
+    /// Prepares the end of a pause, in which another step may have changed the pair from what it was `before`. Returns false if
+    /// an operator would have killed the paused command first, because it could undo that step.
     pub(super) fn resume_promotion(&mut self, before: Option<Pair>) -> bool {
         let state = |pair: Option<Pair>| pair.map(|pair| (pair.target, pair.since, pair.phase));
         let is_of_pair = self.turn.step.action.is_of_standby() && !self.is_chained(self.turn.step.on);
@@ -334,8 +334,8 @@ impl World {
         Ok(())
     }
 
-    /// Fails unless the source had `found` in `window`. The command warns of the `incomplete` keyspaces, whose restore was unfinished
-    /// then. Each of those may have an earlier state.
+    /// Fails unless the source had `found` in `window`. The command warns of the `incomplete` keyspaces, whose restore was
+    /// unfinished then. Each of those may have an earlier state.
     pub(super) fn check_promoted(&self, pair: Pair, kind: Kind, window: Window, incomplete: &[u32], found: &State) -> Result<()> {
         let check = |keys: &'static str, window| {
             let (view, mut found) = (View::new(kind, keys, window), found.clone());

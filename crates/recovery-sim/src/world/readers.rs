@@ -1,8 +1,8 @@
 //! The readers. Each [`Read`] must return a state that the history allows, or an error that a job or a role explains.
 //!
 //! They read at random while a command runs, and survey a cluster at each interruption and after each step. A reader can see the
-//! result of a job before the model has learned that the job is done. A read that matches no state therefore fails the run only once
-//! no restore, flashback or promotion is unfinished.
+//! result of a job before the model has learned that the job is done. A read that matches no state therefore fails the run only
+//! once no restore, flashback or promotion is unfinished.
 
 use std::time::Duration;
 

@@ -236,7 +236,8 @@ impl World {
         })
     }
 
-    /// Returns the clusters that a cluster follows or has last followed: its source, and that one's if it is at the end of the chain.
+    /// Returns the clusters that a cluster follows or has last followed: its source, and that one's if it is at the end of the
+    /// chain.
     pub(super) fn sources(&self, cluster: usize) -> BTreeSet<usize> {
         let of = |cluster: usize| self.clusters[cluster].past.as_standby.iter().map(|period| period.source);
         let indirect = of(cluster).flat_map(of).filter(|source| *source != cluster);
