@@ -16,7 +16,7 @@ pub mod access;
 pub mod agent;
 mod cluster;
 mod create;
-pub mod crew;
+mod crew;
 mod export;
 pub mod failures;
 mod flashback;

@@ -8,8 +8,8 @@
 //! | `progress/notes/ID` | That process, while it works | The key that it has reached |
 //! | `progress/done/ID` | That process | Its report |
 //!
-//! A new round deletes the progress. Writing either requires that the round is still the one that the writer has read, so a paused
-//! process or a delayed request cannot disturb a later round.
+//! A new round deletes the progress. Writing either requires that the round is still the one that the writer has read, so a
+//! paused process or a delayed request cannot disturb a later round.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;

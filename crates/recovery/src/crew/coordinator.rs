@@ -15,8 +15,8 @@ use crate::injected_bugs::{self, Bug};
 
 /// The number of helpers drops, and uneven ranges move, only after this many of a log's intervals.
 const STEADY_INTERVALS: u32 = 30;
-/// Only a finished round counts as progress, so a backlog is covered in rounds of about this duration. A round may always cover this
-/// much time, or else the rounds would never reach the present.
+/// Only a finished round counts as progress, so a backlog is covered in rounds of about this duration. A round may always cover
+/// this much time, or else the rounds would never reach the present.
 const STEP_MIN: Duration = Duration::from_secs(60);
 
 pub struct Coordinator<'a> {
@@ -41,8 +41,8 @@ impl<'a> Coordinator<'a> {
         }
     }
 
-    /// Takes over the board. Until the load is known, the ranges of the last round stand in for it, because one process alone might
-    /// take very long to measure it.
+    /// Takes over the board. Until the load is known, the ranges of the last round stand in for it, because one process alone
+    /// might take very long to measure it.
     pub async fn take_over(&self) -> Result<()> {
         let Posted { round, revision, .. } = self.board.read().await?;
         self.revision.set(revision);
@@ -54,7 +54,8 @@ impl<'a> Coordinator<'a> {
         Ok(())
     }
 
-    /// Records that `loads` keep this many processes busy, and asks for the helpers. Their keys have the form of the span's bounds.
+    /// Records that `loads` keep this many processes busy, and asks for the helpers. Their keys have the form of the span's
+    /// bounds.
     pub fn set_load(&self, loads: Vec<Load>, processes: f64) {
         if let Some(helpers) = self.planner.borrow_mut().set_load(runtime::now(), loads, processes) {
             self.crew.request(self.board.span.family() == Family::Txn, helpers);
@@ -68,8 +69,8 @@ impl<'a> Coordinator<'a> {
 
     /// Returns the shares for the next round, or none if this process should work alone. The first is its own.
     ///
-    /// A helper counts if PD lists its run and it has put itself on the board. So one that cannot work, or that belongs to a release
-    /// with another protocol, never gets a share.
+    /// A helper counts if PD lists its run and it has put itself on the board. So one that cannot work, or that belongs to a
+    /// release with another protocol, never gets a share.
     pub async fn plan(&self) -> Result<Vec<Assignment>> {
         let mut helpers = self.crew.helpers();
         if let Some(&newest) = helpers.last() {
@@ -94,8 +95,8 @@ impl<'a> Coordinator<'a> {
 
     /// Runs `round`, in which `own` has the first share, and returns the reports by ID. `on_progress` sees them as they arrive.
     ///
-    /// Returns `None` if the round was given up, because a helper was lost or the round was replaced. Some processes may then still
-    /// work on it, so the caller must make their work harmless.
+    /// Returns `None` if the round was given up, because a helper was lost or the round was replaced. Some processes may then
+    /// still work on it, so the caller must make their work harmless.
     pub async fn run<W: Worker>(
         &self,
         own: &mut Member<W>,

@@ -1,6 +1,6 @@
 //! [`Planner`]: decides how many helpers a load needs, and which keys each of them gets. It is pure.
 //!
-//! Moving a range reopens its feed, and a standby also takes its fence again. So the shares change at once only if a helper is lost.
+//! Moving a range reopens its feed, and a standby also takes its fence again. So only a change of the helpers moves one at once.
 
 use std::time::Duration;
 
@@ -25,8 +25,6 @@ pub struct Planner {
     /// The number of helpers to use, and when the load last required it.
     wanted: (usize, MonoTime),
     excluded: Vec<u64>,
-    /// The usable helpers at the last call of [`Planner::plan`].
-    seen: Option<Vec<u64>>,
     /// The helpers for which `shares` were cut, and when that was.
     planned: (Vec<u64>, MonoTime),
     shares: Vec<Assignment>,
@@ -41,7 +39,6 @@ impl Planner {
             processes: 0.0,
             wanted: (0, now),
             excluded: Vec::new(),
-            seen: None,
             planned: (Vec::new(), now),
             shares: Vec::new(),
         }
@@ -74,11 +71,6 @@ impl Planner {
         self.excluded.retain(|id| helpers.contains(id));
         helpers.retain(|id| !self.excluded.contains(id));
         helpers.truncate(self.wanted.0);
-        // Helpers often start together, so new ones wait until no more arrive.
-        let is_in_flux = self.seen.replace(helpers.clone()).is_some_and(|seen| seen != helpers);
-        if is_in_flux && helpers.len() < self.wanted.0 && helpers.starts_with(&self.planned.0) {
-            helpers.truncate(self.planned.0.len());
-        }
         if self.is_undivided() || helpers != self.planned.0 || (now.since(self.planned.1) > self.steady && self.is_uneven()) {
             (self.shares, self.planned) = (self.cut(&helpers), (helpers, now));
         }
@@ -136,18 +128,11 @@ mod tests {
     }
 
     #[test]
-    fn new_helpers_wait_for_each_other_and_lost_ones_are_replaced_at_once() {
+    fn the_shares_follow_the_helpers_up_to_the_needed_number() {
         let now = MonoTime::default();
         let mut planner = Planner::new(Span::default(), STEADY, now);
         planner.set_load(now, load("abcdefghijkl"), 4.0);
-        let steps: [(&[u64], &str); 6] = [
-            (&[], ""),
-            (&[1], ""),
-            (&[1], "0 1g"),
-            (&[1, 2], "0 1g"),
-            (&[1, 2, 3, 4], "0 1d 2g 3j"),
-            (&[1, 3], "0 1e 3i"),
-        ];
+        let steps: [(&[u64], &str); 4] = [(&[], ""), (&[1], "0 1g"), (&[1, 2, 3, 4], "0 1d 2g 3j"), (&[1, 3], "0 1e 3i")];
         for (helpers, expected) in steps {
             assert_eq!(plan(&mut planner, now, helpers), expected, "{helpers:?}");
         }

@@ -1,7 +1,8 @@
 //! Divides a track's feed among a [crew](crate::crew).
 //!
-//! The recorder stays the only writer of segments. Instead of one batch of its feed, it gets the change files and the events of one
-//! round. A round that was given up is repeated under another segment ID, so a paused helper writes only files that no segment lists.
+//! The recorder stays the only writer of segments. Instead of one batch of its feed, it gets the change files and the events of
+//! one round. A round that was given up is repeated under another segment ID, so a paused helper writes only files that no
+//! segment lists.
 
 mod part;
 
@@ -87,8 +88,8 @@ impl<'a> Coordinator<'a> {
         Ok(!self.shares.is_empty())
     }
 
-    /// Sets the end and the shares of `round`, and runs it. Returns the files in the order of their numbers, and the events of each
-    /// key in the order of the feed. Returns `None` if the round was given up; processes may then still write files with its ID.
+    /// Sets the end and the shares of `round`, and runs it. Returns the files in the order of their numbers, and the events of
+    /// each key in the order of the feed. Returns `None` if the round was given up, whose segment ID is then unsafe.
     pub async fn run(&mut self, round: &mut Round) -> Result<Option<(Vec<DataFile>, Vec<LogEvent>)>> {
         let (follower, directory) = (self.follower, &self.track.directory);
         let _due_either_way = runtime::timeout(self.next_round.since(runtime::now()), follower.stop.requested()).await;

@@ -1,6 +1,6 @@
 //! [`Part`]: copies and follows one key range of a divided standby, one round at a time.
 //!
-//! It writes nothing between two rounds. It has no lease: the target's stores reject its writes as soon as the fence has another owner.
+//! It writes nothing between two rounds. It has no lease: the target's stores reject its writes once the fence has a new owner.
 
 use std::cell::Cell;
 use std::convert::Infallible;

@@ -167,10 +167,13 @@ impl<'a> Session<'a> {
             return std::future::pending().await;
         };
         let check = async {
+            let mut processes = shares.len();
             loop {
                 runtime::sleep(self.connections.timings().job_renewal).await;
                 match coordinator.plan().await {
                     Ok(planned) if planned == shares => {}
+                    // Helpers often start together, so new ones wait until no more arrive.
+                    Ok(planned) if planned.len() > processes => processes = planned.len(),
                     Ok(_) => return Error::HelpersChanged,
                     Err(error) => return error.into(),
                 }

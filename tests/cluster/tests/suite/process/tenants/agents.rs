@@ -1,4 +1,4 @@
-//! Agents with TLS protect a cluster's tenants while they are killed and paused. Each tenant reads the result with its certificate.
+//! Agents with TLS protect tenants while they are killed and paused. Each tenant reads the result with its own certificate.
 
 use ::recovery::{Connections, lease};
 use rustix::process::Signal;
