@@ -1,8 +1,8 @@
 //! Lets a backup run beside the restore of some of its keys.
 //!
-//! The stores reject the backup's reads of the keys that a restore has replaced. If those are within one keyspace, a backup of the
-//! whole cluster leaves them out and marks the keyspace as incomplete, so it stays right for all others. Otherwise it waits for the
-//! restore, and starts over.
+//! The stores reject the backup's reads of the keys that a restore has replaced. If those are within one keyspace, a backup of
+//! the whole cluster leaves them out and marks the keyspace as incomplete, so it stays right for all others. Otherwise it waits
+//! for the restore, and starts over.
 
 use std::time::Duration;
 

@@ -1,7 +1,8 @@
 //! The keys that clients store for good through etcd's API, which a backup of the whole cluster holds.
 //!
 //! A key with a lease belongs to a running process, and the keys of Ferrite and of TiDB describe one cluster, so those are left
-//! out. All others fit into PD's memory, so a backup has them in its manifest. A log has a *record* of all of them for each change:
+//! out. All others fit into PD's memory, so a backup has them in its manifest. A log has a *record* of all of them for each
+//! change:
 //!
 //! ```text
 //! log/etcd/TS.keys    an EtcdKeys with their state at TS

@@ -58,8 +58,8 @@ impl Changes {
         let changes = Changes::between(&etcd::read_all(cluster).await?.0, saved);
         if changes.bytes > ORDINARY_BYTES_MAX && changes.writes.iter().any(|(_, write)| *write == Write::Grow) {
             return Err(Error::Infeasible(format!(
-                "PD would hold {} with the backup's etcd keys, and has space for {}; delete etcd keys, or restore each keyspace or \
-                 prefix by itself",
+                "PD would hold {} with the backup's etcd keys, and has space for {}; delete etcd keys, or restore each \
+                 keyspace or prefix by itself",
                 ByteSize(changes.bytes as u64),
                 ByteSize(ORDINARY_BYTES_MAX as u64),
             )));

@@ -65,7 +65,8 @@ async fn a_flashback_and_a_restore_return_no_lock() {
     let (clients, url) = (Clients::of(&cluster).await, backups.at("old"));
     let earlier = acquire(&clients, "ada").await;
     let lookalike = Mutation::put("flat", "lease:42:ada").with_ttl(HOUR);
-    clients.txn.apply(Vec::new(), vec![lookalike]).await.unwrap();
+    let applied = clients.txn.apply(Vec::new(), vec![lookalike]).await;
+    assert!(matches!(applied, Ok(Applied::Committed { .. })), "{applied:?}");
     let then = snapshot_ts(&must_succeed(&cluster, &["backup", "create", "--to", &url])).to_string();
     let flash_back = || must_succeed(&cluster, &["flashback", "--to-time", &then, "--yes"]);
     assert!(earlier.release().await.unwrap());

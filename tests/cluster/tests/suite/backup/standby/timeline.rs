@@ -141,15 +141,9 @@ async fn a_chain_removes_a_keyspace_once_its_data_has_passed_the_removal() {
         must_both_catch_up(&standby.1, &source.1).await;
         assert_eq!(standby.keyspace("shop").await, Some((Archived, 0)));
         assert_eq!(standby.keyspace("DEFAULT").await, Some((Enabled, 9000)));
-        let keys = [Selection::client_span(Some(1024), &KeyRange::default(), false)];
-        let others = Vec::from_iter(
-            keys.iter()
-                .flat_map(|keys| backup::span::outside(&all_keys()[1], &[keys.clone()])),
-        );
-        let (connections, others) = (
-            Connections::new(standby.1.txn.pd()),
-            [others, all_keys()[..1].to_vec()].concat(),
-        );
+        let ([txn, raw], shop) = (all_keys(), Selection::client_span(Some(1024), &KeyRange::default(), false));
+        let others = Vec::from_iter(backup::span::outside(&raw, &[shop]).into_iter().chain([txn]));
+        let connections = Connections::new(standby.1.txn.pd());
         let is_emptied = async || !recovery::tenants::has_data_outside(&connections, &others).await.unwrap();
         wait_until("the raw keys are deleted", is_emptied).await;
     }
