@@ -75,8 +75,6 @@ pub struct View {
 pub enum Consistency {
     /// All keys are as they were at one time in the window.
     Snapshot,
-    /// The same, but a restore may show in part.
-    Feed,
     /// Each key is as it was at some time in the window.
     PerKey,
 }
@@ -143,14 +141,8 @@ impl View {
 }
 
 impl Timeline {
-    /// Returns the write's number. A write in flight has a window up to [`Ts::MAX`].
-    pub fn add(&mut self, write: Write) -> usize {
+    pub fn add(&mut self, write: Write) {
         self.writes.push(write);
-        self.writes.len() - 1
-    }
-
-    pub fn on_acknowledged(&mut self, number: usize, now: Ts) {
-        self.writes[number].window.to = now;
     }
 
     pub fn add_break(&mut self, prefix: &'static str, window: Window) {
@@ -163,16 +155,6 @@ impl Timeline {
         overlapping.any(|(broken, _)| broken.starts_with(prefix) || prefix.starts_with(*broken))
     }
 
-    /// Returns true if some key exists throughout the view's window.
-    pub fn has_pairs(&self, view: View) -> bool {
-        let (before, during) = self.split(view);
-        let may_delete = |write: &Write, key: &str| {
-            let change = write.changes.get(key);
-            change.is_some_and(|value| value.is_none() || write.visibility == Visibility::Restore)
-        };
-        before.keys().any(|key| !during.iter().any(|write| may_delete(write, key)))
-    }
-
     /// Fails unless the view allows `found`. The error has the history of the keys that differ.
     pub fn check(&self, view: View, found: &State) -> Result<()> {
         let (before, during) = self.split(view);
@@ -181,7 +163,7 @@ impl Timeline {
         let times = starts.filter(|ts| view.window.contains(*ts)).chain([view.window.from]);
         let candidates = times.map(|ts| differences(view, before.clone(), &during, ts, found));
         let wrong = match view.consistency {
-            Consistency::Snapshot | Consistency::Feed => candidates.min_by_key(|keys| keys.len()),
+            Consistency::Snapshot => candidates.min_by_key(|keys| keys.len()),
             Consistency::PerKey => candidates.reduce(|all, keys| &all & &keys),
         };
         let wrong = wrong.unwrap_or_default();
@@ -250,7 +232,7 @@ impl Write {
         let is_whole = changes.iter().all(|(key, value)| read(key) == *value);
         for (key, value) in changes {
             let is_visible = match (self.visibility, view.consistency) {
-                (Visibility::Restore, Consistency::Feed | Consistency::PerKey) => true,
+                (Visibility::Restore, Consistency::PerKey) => true,
                 (Visibility::PerKey, _) | (Visibility::Atomic, Consistency::PerKey) => read(key) == value,
                 (Visibility::Atomic | Visibility::Restore, _) => is_whole,
             };

@@ -1,4 +1,4 @@
-use super::Consistency::{Feed, PerKey, Snapshot};
+use super::Consistency::{PerKey, Snapshot};
 use super::*;
 
 /// Parses `a=1 b=`, in which an empty value is a deletion.
@@ -18,14 +18,13 @@ fn state(text: &str) -> State {
 fn timeline_of(writes: &[(&str, Visibility)]) -> Timeline {
     let mut timeline = Timeline::default();
     for (&(text, visibility), n) in writes.iter().zip(0_u64..) {
-        let number = timeline.add(Write {
+        timeline.add(Write {
             author: "the test",
             kind: Kind::Txn,
             changes: changes(text),
             visibility,
-            window: Window::new(Ts(20 * n + 10), Ts::MAX),
+            window: Window::new(Ts(20 * n + 10), Ts(20 * n + 20)),
         });
-        timeline.on_acknowledged(number, Ts(20 * n + 20));
     }
     timeline
 }
@@ -80,21 +79,8 @@ fn no_snapshot_shows_a_part_of_a_restore() {
     assert!(allows(&timeline, view("", 15, 15), "b=1"));
     assert!(allows(&timeline, view("", 35, 35), "a=0 b=0"));
     assert!(!allows(&timeline, view("", 35, 35).with(Snapshot), "a=0"));
-    assert!(allows(&timeline, view("", 35, 35).with(Feed), "a=0"));
-    assert!(!allows(&timeline, view("", 45, 45).with(Feed), "a=0"));
-}
-
-#[test]
-fn a_range_has_pairs_only_if_a_key_exists_throughout() {
-    let timeline = timeline_of(&["a=1 b=1", "a= b=2"].map(|text| (text, Visibility::Atomic)));
-    let views = [
-        view("a", 15, 25),
-        view("a", 25, 25),
-        view("a", 25, 35),
-        view("", 25, 35),
-        view("c", 25, 25),
-    ];
-    assert_eq!(views.map(|view| timeline.has_pairs(view)), [false, true, false, true, false]);
+    assert!(allows(&timeline, view("", 35, 35).with(PerKey), "a=0"));
+    assert!(!allows(&timeline, view("", 45, 45).with(PerKey), "a=0"));
 }
 
 #[test]

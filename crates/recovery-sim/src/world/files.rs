@@ -154,7 +154,10 @@ impl World {
         let verified = catalog::verify_all(&directory.location(), &options, &|_| {}).await;
         let is_valid = verified.is_ok_and(|all| all.iter().all(|(_, verified)| verified.errors().is_empty()));
         let backups = Vec::from_iter(self.backups.iter().filter(|backup| backup.dir == dir && self.exists(backup)));
-        let catalogs = Catalog::discover(&directory.location(), &options).await.unwrap_or_default();
+        let mut catalogs = Catalog::discover(&directory.location(), &options).await.unwrap_or_default();
+        for catalog in &mut catalogs {
+            catalog.check_files_exist(&|_| {}).await;
+        }
         let check = || {
             ensure!(
                 !is_valid || !backups.is_empty(),

@@ -341,14 +341,11 @@ impl Cluster {
     /// Returns the snapshot that a reader of stale data gets. On API V2, `keys` is one zone.
     async fn recovery_point(&self, keys: &str) -> Result<Snapshot> {
         let (txn, _) = self.clients(keys.max(ZONES[0]));
-        let roles = Roles::of(&self.jobs().await?);
-        let entry = roles.entries().iter().find(|entry| entry.span.family() == Family::Txn);
-        let ts = match entry.context("the cluster is a primary")? {
-            entry if entry.role == Role::Fenced => txn.timestamp().await?,
-            entry => Ts(entry.state.target_ts),
+        let range = match keys {
+            "" => KeyRange::prefix(ZONES[0]).hull(&KeyRange::prefix(ZONES[ZONES.len() - 1])),
+            _ => KeyRange::prefix(keys),
         };
-        ensure!(ts > Ts(0), "the standby has no recovery point");
-        Ok(txn.snapshot(ts))
+        Ok(txn.recovery_point(range).await?)
     }
 }
 
