@@ -79,7 +79,9 @@ enum Action {
         #[command(flatten)]
         read: ReadArgs,
     },
-    /// Check every file of a backup and its bases, of a log, or of a directory of them; exit code 1 if one is bad. Needs no cluster.
+    /// Check every file of a backup and its bases, of a log, or of a directory of them; exit code 1 if one is bad.
+    ///
+    /// It also fails if the latest point cannot be restored. Needs no cluster.
     Verify {
         url: String,
         #[command(flatten)]

@@ -105,7 +105,7 @@ impl Guarantee {
             | Guarantee::WholeStandbys
             | Guarantee::SourceTime => Some(gates::CLOSED_RANGES),
             Guarantee::Timeline => Some(gates::TIMELINE),
-            Guarantee::Leases => Some(gates::LEASE_MARKS),
+            Guarantee::Leases => Some(gates::SPARED_LEASES),
             Guarantee::RawSnapshot | Guarantee::EtcdKeys => Some(gates::WHOLE_BACKUPS),
             Guarantee::LogReach => Some(gates::LOG_REACH),
             Guarantee::Settled

@@ -29,10 +29,10 @@ pub const TIMELINE: Gate = Gate {
     feature: "a timeline of keyspaces and grants",
 };
 
-/// A lock's record is marked as a lease, which flashbacks and restores do not bring back.
-pub const LEASE_MARKS: Gate = Gate {
+/// Flashbacks leave leases alone, and restores write them without a holder. Replicas and checksums must agree on that.
+pub const SPARED_LEASES: Gate = Gate {
     level: ClusterLevel(7),
-    feature: "marking a lease",
+    feature: "keeping leases from earlier holders",
 };
 
 /// A backup reads raw keys at its snapshot, and has the keys of etcd's API.

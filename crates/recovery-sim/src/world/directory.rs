@@ -151,7 +151,7 @@ impl World {
                 let matters =
                     matches!(verified, Verified::Log(_)) || needed.iter().any(|backup| place.to_string().ends_with(&backup.path));
                 ensure!(
-                    !matters || verified.errors().is_empty(),
+                    !matters || matches!(verified, Verified::Unrestorable(_)) || verified.errors().is_empty(),
                     "{place} is invalid: {:?}",
                     verified.errors()
                 );

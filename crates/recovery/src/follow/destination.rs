@@ -178,7 +178,9 @@ impl<'a> Destination<'a> {
     }
 
     /// Stores the timeline if it has changed. If the cluster records no events, returns the keyspaces for the next segment.
-    pub async fn update_tenants(&self) -> Result<Option<Vec<KeyspaceMeta>>> {
+    ///
+    /// A change raises `changed_until`, because it belongs in the lasting segments like a write.
+    pub async fn update_tenants(&self, changed_until: &Cell<Ts>) -> Result<Option<Vec<KeyspaceMeta>>> {
         self.read_tenants(Ts::MAX).await?;
         let mut tenants = self.tenants.lock().await;
         let Some(Followed { timeline, stored, .. }) = tenants.as_mut().filter(|followed| followed.timeline.changes() > 0) else {
@@ -188,7 +190,9 @@ impl<'a> Destination<'a> {
             // The name has the time before the read, so that a follower which was paused cannot replace newer grants.
             let prefix = self.branch.get().prefix(log::TENANTS);
             newest::write(&self.directory, &prefix, &timeline.to_record(), timeline.read_ts()).await?;
-            *stored = timeline.changes();
+            if std::mem::replace(stored, timeline.changes()) > 0 {
+                changed_until.set(changed_until.get().max(timeline.read_ts()));
+            }
         }
         Ok((!timeline.has_events()).then(|| timeline.latest().keyspaces.clone()))
     }

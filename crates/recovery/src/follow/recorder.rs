@@ -390,7 +390,10 @@ impl<'a> Recorder<'a> {
         self.owner.redeem(ticket).await?;
         self.write_changes().await?;
         self.segment.changes.extend(self.uploads.finish().await?);
-        let (clock, keyspaces) = tokio::join!(destination.update_clock(), destination.update_tenants());
+        let (clock, keyspaces) = tokio::join!(
+            destination.update_clock(),
+            destination.update_tenants(&self.session.changed_until)
+        );
         clock?;
         if let Some(keyspaces) = keyspaces?.filter(|keyspaces| *keyspaces != self.keyspaces) {
             self.segment.keyspaces.clone_from(&keyspaces);

@@ -179,7 +179,7 @@ impl Txn {
     /// Returns true if flashbacks and restores bring back no [lease](base::lease). All stores must agree on that, because each
     /// replica stages its own files, and any store may compute a checksum.
     pub fn recognizes_leases(&self) -> bool {
-        self.level.get().is_none_or(|level| level.get().has(gates::LEASE_MARKS))
+        self.level.get().is_none_or(|level| level.get().has(gates::SPARED_LEASES))
     }
 
     /// Returns the set of keys that a call may use.
