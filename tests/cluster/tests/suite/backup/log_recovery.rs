@@ -174,7 +174,7 @@ async fn a_copy_of_a_running_log_restores_its_changes_or_names_what_it_lacks() {
 
     // These are the files that a running follower replaces.
     copy_directory(Path::new(&url), Path::new(&copy));
-    let idle = ["txn", "raw"].map(|track| files(format!("{copy}/log/{track}"), ".idle"));
+    let idle = ["txn", "raw"].map(|track| files(format!("{copy}/log/{track}"), ".idle").into_iter().max());
     let vanished = idle.into_iter().flatten().chain(files(format!("{copy}/OWNER"), ""));
     vanished.for_each(|file| std::fs::remove_file(file).unwrap());
     must_succeed(&cluster, &["backup", "verify", &copy]);
