@@ -339,7 +339,7 @@ impl Cluster {
     }
 
     /// Returns the snapshot that a reader of stale data gets. On API V2, `keys` is one zone.
-    async fn recovery_point(&self, keys: &str) -> Result<Snapshot> {
+    async fn recovery_point(&self, keys: &'static str) -> Result<Snapshot> {
         let (txn, _) = self.clients(keys.max(ZONES[0]));
         let range = match keys {
             "" => KeyRange::prefix(ZONES[0]).hull(&KeyRange::prefix(ZONES[ZONES.len() - 1])),
