@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use backup::BackupConfig;
 use backup::store::BackupService;
+use base::level::SharedLevel;
 use base::{ByteSize, Timings, runtime};
 use engine::{Cf, Engine};
 use kv_server::adapters::flashback::StoreFlashbackHost;
@@ -29,7 +30,7 @@ use txn::scheduler;
 use super::host::Host;
 
 /// As in a real store.
-const POLICY_INTERVAL: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const CAPACITY: ByteSize = ByteSize::mib(1 << 20);
 const MEMORY: ByteSize = ByteSize::mib(64);
 
@@ -45,6 +46,7 @@ pub struct Served {
 struct Node {
     host: Arc<Host>,
     identity: Identity,
+    level: SharedLevel,
     tenants: Registry,
     raw: Arc<Raw>,
     txn: Arc<Txn>,
@@ -60,6 +62,7 @@ pub(super) async fn start(
     let (feeds, importer) = (node.feeds(), node.importer());
     clock.attach_expiry_clock(node.txn.expiry_clock().clone());
     clock.attach(&feeds);
+    node.sync_level().await?;
     node.sync_policy().await?;
     node.heartbeat().await?;
 
@@ -77,7 +80,7 @@ pub(super) async fn start(
     runtime::spawn(gc::run(node.txn.clone(), host.clone()));
     runtime::spawn(feeds.sweep().run(host, sweep::INTERVAL_MAX));
     runtime::spawn(feeds.run());
-    runtime::spawn(node.clone().follow_policy());
+    runtime::spawn(node.clone().follow_pd());
     runtime::spawn(node.clone().maintain());
     Ok(Served {
         address,
@@ -105,11 +108,15 @@ impl Node {
             scans: Default::default(),
             throttle: Default::default(),
         });
+        let level = SharedLevel::default();
+        txn.follow_level(level.clone());
+        member.registry.tap().follow_level(level.clone());
         Node {
             identity: Identity {
                 cluster: member.link.cluster(),
                 store: member.id,
             },
+            level,
             tenants: Registry::default(),
             raw: Arc::new(Raw::new(host.clone(), host.api)),
             txn: Arc::new(txn),
@@ -201,9 +208,10 @@ impl Node {
         })
     }
 
-    async fn follow_policy(self) {
+    async fn follow_pd(self) {
         loop {
-            runtime::sleep(POLICY_INTERVAL).await;
+            runtime::sleep(POLL_INTERVAL).await;
+            self.sync_level().await.expect("PD runs as long as its stores");
             self.sync_policy().await.expect("PD runs as long as its stores");
         }
     }
@@ -215,6 +223,11 @@ impl Node {
             self.heartbeat().await.expect("PD runs as long as its stores");
             self.host.member().engine.compact(Cf::Write, |_| true);
         }
+    }
+
+    async fn sync_level(&self) -> anyhow::Result<()> {
+        self.level.raise(self.host.member().link.cluster_level(deadline()).await?);
+        Ok(())
     }
 
     /// Adopts PD's policy, and destroys the data of deleted keyspaces. Quotas are not metered.

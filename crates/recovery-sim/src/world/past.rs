@@ -21,6 +21,8 @@ pub struct Past {
     /// The keys of each restore that has started.
     pub restored: Vec<&'static str>,
     pub closures: Vec<Closure>,
+    /// The end of the latest switchover that may have fenced keys, or zero. Only giving it up ends it.
+    pub fenced_until: Ts,
     pub settings: Settings,
     /// Every attempt to change a setting, with its new value, in order.
     pub toggles: Vec<(Setting, bool, Window)>,
@@ -158,6 +160,11 @@ impl Past {
     /// Returns true if some write has certainly happened after `from` and by `to`.
     pub fn has_write_between(&self, from: Ts, to: Ts) -> bool {
         self.writes.iter().any(|write| from < write.from && write.to <= to)
+    }
+
+    /// Returns false if a log must have no gap for a switchover at `ts`.
+    pub fn may_be_fenced_at(&self, ts: Ts) -> bool {
+        self.fenced_until > Ts(0) && !self.has_write_between(self.fenced_until, ts)
     }
 
     /// Returns a sample that is `eighths` of the way from the latest one back to `since`.

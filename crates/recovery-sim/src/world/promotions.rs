@@ -55,6 +55,7 @@ impl World {
             self.pair_mut().phase = Phase::Switching;
             let source = &mut self.clusters[pair.source];
             (source.role, source.role_keys) = (Role::Fenced, pair.keys);
+            source.past.fenced_until = Ts::MAX;
             self.end_closure(pair.target).await?;
         }
         let notify = self.notices();
@@ -129,6 +130,7 @@ impl World {
             }
         }
         (self.pair_mut().phase, self.clusters[pair.source].role) = (Phase::Following, Role::Primary);
+        self.clusters[pair.source].past.fenced_until = self.clusters[pair.source].now().await?;
         self.count("done");
         self.check_switchover_ended(pair).await
     }

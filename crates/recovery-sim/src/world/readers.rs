@@ -149,7 +149,11 @@ impl World {
         let mut outcome = self
             .ask(on, query, ts, if guarantee.is_some() { BRIEFLY } else { DEADLINE })
             .await;
-        if is_due && outcome.as_ref().is_err_and(|error| error.abort_kind().is_none()) {
+        if is_due
+            && outcome
+                .as_ref()
+                .is_err_and(|error| error.abort_kind().is_none() && !is_closed(error))
+        {
             outcome = self.ask(on, query, ts, PATIENTLY).await;
         }
         let found = match outcome {
@@ -351,7 +355,11 @@ impl Cluster {
 
 /// Returns true if a store has rejected a request because of a job or a role.
 pub fn is_closed(error: &client::Error) -> bool {
-    error
-        .abort_kind()
-        .is_some_and(|code| ["fenced", "closed"].contains(&code.name()))
+    match error {
+        // A flashback uses TiKV's region error, which a client retries until its deadline.
+        client::Error::DeadlineExceeded { last: Some(last), .. } => {
+            matches!(&**last, client::Error::Region { message, .. } if message.contains("closed for a flashback"))
+        }
+        _ => matches!(error.abort_kind(), Some(ErrorCode::Fenced | ErrorCode::Closed)),
+    }
 }

@@ -36,6 +36,8 @@ pub struct Restore {
     claims: usize,
     /// `latest` was refused, and the operator has chosen the time that the error names.
     is_overridden: Rc<Cell<bool>>,
+    /// The log has refused a time after a switchover, and the operator has accepted the last state of the fenced keys.
+    is_after_switchover: Rc<Cell<bool>>,
     /// It puts the keys under another prefix.
     pub is_trial: bool,
     /// `path` is a copy of the directory, which may lack files.
@@ -93,6 +95,10 @@ impl Restore {
                     options.to_time = Some(Target::Ts(ts));
                     self.is_overridden.set(true);
                 }
+                Err(Error::Gap { cause, .. }) if cause == log::gaps::SWITCHOVER && !options.allow_gaps => {
+                    options.allow_gaps = true;
+                    self.is_after_switchover.set(true);
+                }
                 outcome => return Ok(outcome.map(drop)?),
             }
         }
@@ -146,6 +152,7 @@ impl World {
             point,
             claims,
             is_overridden: Rc::default(),
+            is_after_switchover: Rc::default(),
             is_trial,
             is_copy: false,
             zone: step.keys,
@@ -174,6 +181,7 @@ impl World {
             point: self.newest_point(dir),
             claims: self.directories[dir].claims,
             is_overridden: Rc::default(),
+            is_after_switchover: Rc::default(),
             is_trial: false,
             is_copy: true,
             zone: "",
@@ -269,6 +277,12 @@ impl World {
             }
             (_, Some(point)) => ensure!(ts == point.ts, "it has restored {ts} instead of {point:?}"),
             (_, None) => {}
+        }
+        if restore.is_after_switchover.get() {
+            ensure!(
+                self.clusters.iter().any(|cluster| cluster.past.may_be_fenced_at(ts)),
+                "the log has refused {ts} because of a switchover, but the keys were open"
+            );
         }
         let of_backup = self.backup_at(&summary.location, ts).map(|backup| {
             let cluster = backup.snapshot.cluster;
