@@ -18,7 +18,7 @@ const BUGS: &[(&str, &str, &str)] = &[
     ),
     (
         "resumed-backup-serves-later-request",
-        "schedule:pick=1:abandon@192,wait:pick=3,schedule:pick=1",
+        "schedule:pick=1:abandon@295,wait:pick=3,schedule:pick=1",
         "is older than",
     ),
     (
