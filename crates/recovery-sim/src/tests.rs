@@ -51,7 +51,7 @@ const FINDS: &[(u64, &str)] = &[
     (0, "follow,stray,kill-follower,follow"),
     (
         106_561,
-        "schedule,backup:pick=4:pause@75,gc:pick=4,prune:pick=2,schedule:pick=4:abandon@263",
+        "schedule,backup:pick=4:pause@97,gc:pick=4,prune:pick=2,schedule:pick=4:abandon@263",
     ),
     (
         106_933,
@@ -66,31 +66,32 @@ const FINDS: &[(u64, &str)] = &[
     (
         206_181,
         "standby:abandon@222,fail-over:keys=b:lose@72,switch-over:on=2:pick=2:keys=b,\
-         fail-over:dir=1:pick=3:keys=b:abandon@51,backup:pick=7:keys=a:pause@83,backup:pick=7:keys=a,\
+         fail-over:dir=1:pick=3:keys=b:abandon@51,backup:pick=7:keys=a:pause@103,backup:pick=7:keys=a,\
          prune:pick=2:keys=a:kill@36",
     ),
-    (300_964, "schedule:pick=5,restore-latest:abandon@310,follow"),
-    (703_688, "follow,schedule:pick=7,restore-latest:abandon@340,follow"),
+    (300_964, "schedule:pick=5,restore-latest:abandon@332,follow"),
+    (703_688, "follow,schedule:pick=7,restore-latest:abandon@356,follow"),
     (
         708_160,
         "schedule,kill-agent:pick=5,wait:pick=4,restore-latest,restore-latest:on=1:keys=b:lose@39",
     ),
-    (1_149_157_706, "standby:keys=a,upgrade,backup:on=1:stall@31"),
+    (1_149_157_706, "standby:keys=a,upgrade,backup:on=1:stall@33"),
     (0, "flashback:abandon@90,schedule:pick=1"),
-    (0, "switch-over:abandon@175,give-up"),
-    (1, "switch-over:abandon@440,fail-over"),
-    (220, "switch-over:pick=3:abandon@220,give-up"),
-    (388, "switch-over:pick=5:abandon@388,fail-over:pick=5"),
+    (0, "switch-over:abandon@179,give-up"),
+    (1, "switch-over:abandon@452,fail-over"),
+    (220, "switch-over:pick=3:abandon@228,give-up"),
+    (388, "switch-over:pick=5:abandon@400,fail-over:pick=5"),
 ];
 
-/// Each guarantee with the sequences that violate it in release 0.6.0, and their seeds.
+/// Each guarantee with the sequences that violate it in release 0.6.0, and their seeds. That release reaches the moment of an
+/// interruption with fewer messages.
 const VIOLATIONS: &[(Guarantee, u64, &str)] = &[
-    (Guarantee::ClosedJobs, 0, "backup,restore:abandon@280"),
+    (Guarantee::ClosedJobs, 0, "backup,restore:abandon@290"),
     (Guarantee::ClosedRoles, 0, "switch-over"),
     (
         Guarantee::StandbyReads,
         2,
-        "standby,stop-standby:pick=1,write,standby:abandon@173",
+        "standby,stop-standby:pick=1,write,standby:abandon@176",
     ),
     (
         Guarantee::WholeStandbys,
@@ -111,9 +112,11 @@ const VIOLATIONS: &[(Guarantee, u64, &str)] = &[
     ),
     (Guarantee::Leases, 0, "lock,wait,lock,flashback:pick=3"),
     (Guarantee::Leases, 0, "lock,backup,lock,restore"),
-    (Guarantee::RawSnapshot, 0, "backup:pause@60,write"),
+    (Guarantee::RawSnapshot, 0, "backup:pause@136,write"),
+    (Guarantee::RawSnapshot, 0, "backup:pause@216,write"),
     (Guarantee::EtcdKeys, 0, "backup"),
-    (Guarantee::AllKeyspaces, 1, "add-keyspace,backup:pause@50,remove-keyspace"),
+    (Guarantee::AllKeyspaces, 1, "add-keyspace,backup:pause@100,remove-keyspace"),
+    (Guarantee::AllKeyspaces, 1, "add-keyspace,backup:pause@180,remove-keyspace"),
     (Guarantee::LatestBackup, 0, "follow,stop-follower,backup,corrupt-file:pick=1"),
     (Guarantee::LogReach, 0, "follow,write,wait,kill-follower,lose-file:pick=2"),
     (Guarantee::LogReach, 8, "follow,wait:pick=7,copy-files:pick=7"),
