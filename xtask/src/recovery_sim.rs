@@ -8,7 +8,7 @@ use crate::workspace;
 /// Builds an optimized `ferrite-recovery-sim` and passes it all arguments.
 ///
 ///   cargo xtask recovery-sim --sequences 10000                         random sequences, from --seed on
-///   cargo xtask recovery-sim --pairs --shard 1/8                       an eighth of all ordered pairs of operations
+///   cargo xtask recovery-sim --pairs --part 1/8                       an eighth of all ordered pairs of operations
 ///   cargo xtask recovery-sim --replay follow,clone --verbose           one sequence, and what happens in it
 ///   cargo xtask recovery-sim --replay backup,restore:kill@0 --sweep    kill a restore at each of its messages
 ///

@@ -26,8 +26,8 @@ struct Args {
     #[arg(long, conflicts_with_all = ["replay", "sequences"])]
     pairs: bool,
     /// Run only one of COUNT equal parts of the pairs, from 1/COUNT to COUNT/COUNT
-    #[arg(long, value_name = "PART/COUNT", value_parser = shard, default_value = "1/1", requires = "pairs")]
-    shard: (usize, usize),
+    #[arg(long, value_name = "PART/COUNT", value_parser = part, default_value = "1/1", requires = "pairs")]
+    part: (usize, usize),
     /// Run only the pairs that have one of these actions
     #[arg(long, value_name = "ACTIONS", value_delimiter = ',', requires = "pairs")]
     with: Vec<Action>,
@@ -115,7 +115,7 @@ impl Args {
         let has_any =
             |pair: &Pair, actions: &[Action]| actions.contains(&pair.first.action) || actions.contains(&pair.second.action);
         let is_selected = |pair: &Pair| (self.with.is_empty() || has_any(pair, &self.with)) && !has_any(pair, &self.without);
-        let (part, count) = self.shard;
+        let (part, count) = self.part;
         Pair::all(self.seed)
             .filter(is_selected)
             .skip(part - 1)
@@ -124,7 +124,7 @@ impl Args {
     }
 }
 
-fn shard(text: &str) -> Result<(usize, usize), &'static str> {
+fn part(text: &str) -> Result<(usize, usize), &'static str> {
     let numbers = text
         .split_once('/')
         .and_then(|(part, count)| part.parse().ok().zip(count.parse().ok()));

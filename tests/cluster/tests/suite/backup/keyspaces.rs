@@ -268,7 +268,7 @@ async fn a_whole_cluster_switches_over_and_fails_back() {
     assert_eq!(column(&west, &["standby"], "role"), ["primary"]);
     assert_eq!(column(&east, &["standby"], "role"), ["fenced"; 2]);
     assert!(follower.0.wait().unwrap().success());
-    must_say(&east, "put --keyspace late key stray", 2, "standby");
+    must_say(&east, "put --keyspace late key stray", 2, "a switchover has fenced");
     must_say(&east, "keyspace disable late", 2, "is fenced after a switchover");
     let moved = Clients::of_keyspace(&west, "late").await;
     moved.must_both_be(&[("key", "last")]).await;

@@ -127,7 +127,7 @@ async fn a_divided_standby_outlives_its_helper() {
     write("copied").await;
     let first = start("first");
     ctl(&target, "standby start east");
-    wait_for_text(&target, "get y", "copied");
+    wait_for_text(&target, "get y --txn --stale", "copied");
     let mut second = start("second");
     wait_until("the division", async || first.log().matches("among 2").count() >= 2).await;
 
@@ -235,13 +235,19 @@ fn a_promotion_ends_the_schedule_of_its_standby() {
     for value in ["copied", "followed"] {
         for kind in ["", " --txn"] {
             ctl(&source, &format!("put key {value}{kind}"));
-            wait_for_text(&target, &format!("get key{kind}"), value);
         }
+        wait_for_text(&target, "get key --txn --stale", value);
     }
+    // A standby serves no raw keys. Without --yes, this only waits until it has them.
+    let catch_up = format!("standby switch-over --from {}", source.endpoints()[0]);
+    wait_for_row(&target, "backup schedule", |row| row["state"] == "ok");
+    must_fail(&target, &words(&catch_up), 2, "pass --yes");
     must_fail(&target, &words("standby start mistyped"), 2, "already follows source east");
     wait_for_row(&target, "promote --yes", |_| true);
     assert_eq!(ctl(&target, "backup schedule"), Value::Null);
-    assert_eq!(ctl(&target, "get key --txn")["value"], "followed");
+    for line in ["get key", "get key --txn"] {
+        assert_eq!(ctl(&target, line)["value"], "followed");
+    }
 
     ctl(&target, "put key own --txn");
     ctl(&target, "backup schedule create again --standby-of east");
@@ -257,10 +263,11 @@ fn a_switchover_is_no_failure_of_its_standby() {
     let agent = Agent::start("a", dir.0.path(), &target.endpoints(), &config).unwrap();
     ctl(&source, "put key copied");
     ctl(&target, "backup schedule create mirror --standby-of east");
-    wait_for_text(&target, "get key", "copied");
+    wait_for_row(&target, "backup schedule", |row| row["state"] == "ok");
     ctl(&source, "put key last --txn");
     ctl(&target, &format!("switch-over --from {} --yes", source.endpoints()[0]));
     assert_eq!(ctl(&target, "get key --txn")["value"], "last");
+    assert_eq!(ctl(&target, "get key")["value"], "copied");
     target
         .wait_until("the run ends", || agent.log().contains("the run has"))
         .unwrap();

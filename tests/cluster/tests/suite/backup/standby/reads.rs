@@ -71,14 +71,14 @@ async fn the_backups_and_the_log_of_a_fenced_cluster_end_at_its_switchover() {
     let restore = ["restore", "--yes", "--from"];
     let stderr = run(&target, &[&restore[..], &[&backups.at("second")]].concat(), 0).stderr;
     assert!(String::from_utf8(stderr).unwrap().contains("a fenced cluster"));
-    must_fail(
-        &target,
-        &[&restore[..], &[&log, "--to-time", &late.to_string()]].concat(),
-        2,
-        "a switchover",
-    );
-    let latest = must_succeed(&target, &[&restore[..], &[&log, "--to-time", "latest"]].concat());
-    assert!(snapshot_ts(&latest) < snapshot_ts(&first), "{latest}");
+    standby.put_both("a", "later").await;
+    let to_time = |time: &str, code| run(&target, &[&restore[..], &[&log, "--to-time", time]].concat(), code).stderr;
+    let refusals = [&late.to_string(), "latest"].map(|time| String::from_utf8(to_time(time, 2)).unwrap());
+    let named = refusals
+        .each_ref()
+        .map(|text| text.split_once("a switchover; restore ").expect(text).1);
+    assert_eq!(named[0], named[1]);
+    to_time(named[0].split_once(',').unwrap().0, 0);
     standby.must_both_be(&[("a", "last")]).await;
 }
 
