@@ -39,13 +39,14 @@ pub(crate) async fn check_source(source: &Source<'_>, to: &Dataset, range: &KeyR
             }
         }
     }
-    if source
-        .scan(range.clone())
-        .try_next()
-        .await
-        .context("read the source")?
-        .is_none()
-        && !allow_empty
+    // A standby of all keyspaces allows that, and must not read one that a restore has closed.
+    if !allow_empty
+        && source
+            .scan(range.clone())
+            .try_next()
+            .await
+            .context("read the source")?
+            .is_none()
     {
         return Err(Error::EmptySource);
     }

@@ -137,10 +137,10 @@ async fn a_divided_standby_outlives_its_helper() {
     ctl(&target, &format!("standby compare {from}"));
     second.process.kill();
     write("last").await;
+    let written = (clients.txn_pairs().await, clients.raw_pairs().await);
     ctl(&target, &format!("standby switch-over {from} --yes"));
     let promoted = Clients::of(&target).await;
-    assert_eq!(promoted.txn_pairs().await, clients.txn_pairs().await);
-    assert_eq!(promoted.raw_pairs().await, clients.raw_pairs().await);
+    assert_eq!((promoted.txn_pairs().await, promoted.raw_pairs().await), written);
 }
 
 #[test]
