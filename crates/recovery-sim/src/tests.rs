@@ -81,6 +81,7 @@ const FINDS: &[(u64, &str)] = &[
     (1, "switch-over:abandon@452,fail-over"),
     (220, "switch-over:pick=3:abandon@228,give-up"),
     (388, "switch-over:pick=5:abandon@400,fail-over:pick=5"),
+    (0, "switch-over,wait:pick=2,follow"),
 ];
 
 /// Each guarantee with the sequences that violate it in release 0.6.0, and their seeds. That release reaches the moment of an

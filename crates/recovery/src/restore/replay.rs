@@ -35,6 +35,8 @@ pub struct Replay {
     /// For each track, the timestamp after which its changes apply, its segments without their files, and those files.
     segments: Vec<(Ts, Vec<LogSegment>, FileList)>,
     base_files: u64,
+    base_ts: Ts,
+    base_source_times: Vec<SourceTime>,
 }
 
 /// What a log changes in its base.
@@ -101,13 +103,14 @@ pub async fn extend(
     source.spans.clone_from(&log.header.spans);
     source.summary.base = Some(std::mem::replace(&mut source.summary.location, directory.to_string()));
     (source.summary.snapshot_ts, source.summary.snapshot_time) = (ts, log.clock.time_of(ts));
-    source.summary.source_times.clear();
     source.replay = Some(Replay {
         log,
         ts,
         windows,
         segments,
         base_files: source.summary.totals.files,
+        base_ts: Ts(manifest.snapshot_ts),
+        base_source_times: std::mem::take(&mut source.summary.source_times),
     });
     Ok(())
 }
@@ -161,7 +164,13 @@ impl Replay {
         found.retain(|gap| gap.cause == gaps::SWITCHOVER && Interval::of_gap(gap).contains(self.ts));
         let mut times = Vec::new();
         for gap in found {
-            let (span, time_ms) = (gap.span, self.log.clock.time_of(Ts(gap.after_ts)).0);
+            let (span, after) = (gap.span, Ts(gap.after_ts));
+            // No gap starts before its log. If the switchover is older, the base has its time.
+            let of_base = self
+                .base_source_times
+                .iter()
+                .filter(|old| after <= self.base_ts && span::overlap(old.span.as_slice(), span.as_slice()));
+            let time_ms = of_base.map(|old| old.time_ms).fold(self.log.clock.time_of(after).0, u64::min);
             if times.iter().all(|known: &SourceTime| known.span != span) {
                 times.push(SourceTime { span, time_ms });
             }
