@@ -23,6 +23,8 @@ use crate::step::{PICKS, Step, ZONES};
 
 /// Outlasts a short step, so that the locks hold a standby back.
 const LOCK_TTL: Duration = Duration::from_secs(5);
+/// The TSO may be this far behind the clock.
+const EXPIRY_MARGIN: Duration = Duration::from_millis(200);
 /// A request meets a split, a restart or an earlier lock at most this often.
 const ATTEMPTS_MAX: usize = 3;
 
@@ -70,6 +72,8 @@ impl World {
         };
         let may_be_rejected = !cluster.is_settled();
         if !may_be_rejected {
+            // A read passes a live lock by raising its commit timestamp, but a prewrite cannot.
+            runtime::sleep(cluster.past.locks_expire.since(runtime::now())).await;
             cluster.quiesce().await?;
         }
         // The model cannot order a write and a job on the same key, so it deletes a key that never exists instead.
@@ -118,6 +122,7 @@ impl World {
                 .await?;
         }
         cluster.on_client_died();
+        cluster.past.locks_expire = runtime::now() + LOCK_TTL + EXPIRY_MARGIN;
         self.count(if is_committed { "committed" } else { "not committed" });
         Ok(())
     }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use base::{Ts, WallTime};
+use base::{MonoTime, Ts, WallTime};
 use client::Check;
 use history::timeline::{Timeline, Window};
 use pd::role::Role;
@@ -23,6 +23,8 @@ pub struct Past {
     pub closures: Vec<Closure>,
     /// The end of the latest switchover that may have fenced keys, or zero. Only giving it up ends it.
     pub fenced_until: Ts,
+    /// The locks of all dead clients have expired by then.
+    pub locks_expire: MonoTime,
     pub settings: Settings,
     /// Every attempt to change a setting, with its new value, in order.
     pub toggles: Vec<(Setting, bool, Window)>,

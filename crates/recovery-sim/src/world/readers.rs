@@ -243,7 +243,7 @@ impl World {
             ApiVersion::V2 if closure.keys.is_empty() => ZONES[below(ZONES.len())],
             _ => closure.keys,
         };
-        let before = cluster.source_ts().await?;
+        let (before, now) = (cluster.source_ts().await?, cluster.pd().timestamp().await?);
         let outcome = async {
             let (snapshot, mut state) = (cluster.recovery_point(keys).await?, State::new());
             for zone in zones(keys) {
@@ -254,7 +254,7 @@ impl World {
         let (outcome, after) = (outcome.await, cluster.source_ts().await?);
         let (origin, window, guarantee) = match cluster.past.as_standby.last().filter(|_| closure.role == Role::Standby) {
             Some(period) => (period.source, Window::new(before, after), Guarantee::StandbyReads),
-            None => (on, Window::at(Ts::MAX), Guarantee::ClosedRoles),
+            None => (on, Window::at(now), Guarantee::ClosedRoles),
         };
         let found = match outcome {
             Ok(found) => found,
