@@ -185,6 +185,13 @@ impl Action {
         (Action::Standby as usize..=Action::Advice as usize).contains(&(self as usize))
     }
 
+    /// Returns true if a log's follower may stop or fail because of it.
+    pub fn may_stop_log(self) -> bool {
+        use Action::*;
+        let stops = matches!(self, StopFollower | KillFollower | PauseSchedule | RemoveSchedule | KillAgent);
+        stops || self.is_of_standby() || matches!(self, Restart | Outage | Clone | Move | Claim)
+    }
+
     pub fn name(self) -> &'static str {
         ROWS[self as usize].name
     }

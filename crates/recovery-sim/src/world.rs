@@ -73,6 +73,8 @@ pub struct World {
     copies: Vec<Restore>,
     /// The removal of the guest's keyspace has begun in some cluster.
     is_guest_removed: bool,
+    /// A step may have kept a follower from running for a while.
+    may_have_stopped_log: bool,
     /// How often a PD has started on existing disks.
     restarts: u64,
     /// All clusters of the sequence are lost, and each restore has a new one.
@@ -106,6 +108,7 @@ impl World {
             reads: Vec::new(),
             copies: Vec::new(),
             is_guest_removed: false,
+            may_have_stopped_log: false,
             restarts: 0,
             is_ending: false,
             void: waived,
@@ -167,6 +170,7 @@ impl World {
             .note(format_args!("== {} in cluster {}", Step { on: 0, ..step }, step.on));
         let outer = std::mem::replace(&mut self.turn, Turn::new(step));
         self.count("drawn");
+        self.may_have_stopped_log |= step.interruption.is_some() || step.action.may_stop_log();
         if !self.is_upgraded() {
             let has_job = |guarantee: &Guarantee| guarantee.needs_upgrade() && guarantee.has_job(step.action);
             self.void = self.void.iter().chain(Guarantee::all().filter(has_job)).collect();

@@ -396,10 +396,12 @@ impl World {
         if self.directories[restore.dir].is_damaged {
             return Ok(());
         }
+        if keys.is_empty() && !restore.is_trial {
+            self.check_restored_etcd_key(origin, etcd_value)?;
+        }
         // Only the end of a run restores into a new cluster.
         let is_new = self.is_ending && keys.is_empty();
         if is_new {
-            self.check_restored_etcd_key(origin, etcd_value)?;
             let checked = self.clusters[on]
                 .check_guest(self.clusters[origin.cluster].past.guest_at(origin.ts))
                 .await;

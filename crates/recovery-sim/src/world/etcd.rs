@@ -14,6 +14,8 @@ use super::cluster::{Cluster, name_of};
 use crate::guarantee::Guarantee;
 
 const KEY: &str = "/config/flag";
+/// A running log records a change within this time.
+const RECORD_DELAY_MS: u64 = 500;
 
 impl Cluster {
     pub async fn put_etcd_key(&mut self) -> Result<()> {
@@ -55,11 +57,14 @@ impl Cluster {
 }
 
 impl World {
-    /// A new cluster gets the etcd keys of the backup. A log has none, so a restore to a time gets those of its base.
+    /// A restore of all keys brings the etcd keys of its time. A log that was not running may have only those of its base.
     pub(super) fn check_restored_etcd_key(&self, origin: Origin, value: Value) -> Result<()> {
         let is_base = |backup: &&Backup| backup.keys.is_empty() && self.inherits(origin.cluster, backup.snapshot);
         let window = match origin.finished {
             Some(finished) => Window::new(origin.ts, finished),
+            None if !self.may_have_stopped_log => {
+                Window::new(Ts::compose(origin.ts.physical_ms() - RECORD_DELAY_MS, 0), origin.ts)
+            }
             None => {
                 let oldest = self.backups.iter().filter(is_base).map(|backup| backup.snapshot.ts).min();
                 Window::new(oldest.unwrap_or_default().min(origin.ts), origin.ts)
