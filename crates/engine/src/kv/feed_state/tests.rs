@@ -14,6 +14,7 @@ fn update(action: Action, start: &'static str, end: &'static str, owner: u64) ->
         end: end.into(),
         owner,
         cause: Cause::Promotion.into(),
+        ..BreakUpdate::default()
     }
 }
 
