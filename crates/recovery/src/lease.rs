@@ -190,6 +190,12 @@ impl<'a> Lease<'a> {
         Ok(())
     }
 
+    /// Records `rest` as unfinished. It stands for some of this job's keys, which stay partly written after its success.
+    pub(crate) async fn leave_unfinished(&self, mut rest: Job) -> Result<()> {
+        rest.started_ms = self.state.lock().job.started_ms;
+        self.write(|_| vec![put(UNFINISHED, &rest.id, &rest, 0)]).await
+    }
+
     /// Returns the ID of the job's record.
     pub(crate) fn id(&self) -> String {
         self.state.lock().job.id.clone()

@@ -31,8 +31,8 @@ fn of_backup(entry: &Entry) -> Option<Window> {
     let mut keyspace_ids = Vec::from_iter(entry.keyspaces().into_iter().map(|(id, _)| id));
     keyspace_ids.sort_unstable();
     Some(Window {
-        from_ms: summary.snapshot_time.0,
-        to_ms: summary.snapshot_time.0,
+        from_ms: summary.time().0,
+        to_ms: summary.time().0,
         backup: summary.location.rsplit('/').next()?.to_owned(),
         is_whole_cluster: summary.coverage == Coverage::default() && summary.incomplete_keyspaces.is_empty(),
         keyspace_ids,

@@ -96,11 +96,7 @@ pub async fn make(
         check_space(&limits, bytes_per_store)?;
     }
     check_writable(cluster, &work.spans).await?;
-    if let Some(reason) = work
-        .outdated
-        .as_ref()
-        .filter(|_| resumed_files.is_none() && (regions_with_data > 0 || work.has_all_keyspaces()))
-    {
+    if let Some(reason) = work.outdated.as_ref().filter(|_| resumed_files.is_none()) {
         return Err(Error::Unfinished(reason.clone()));
     }
     // The marker may be left over in a bucket that denies deletes, so it does not stop a restore that has nothing to lose.

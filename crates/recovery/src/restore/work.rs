@@ -158,10 +158,6 @@ impl Work {
         Ok(work)
     }
 
-    pub fn has_all_keyspaces(&self) -> bool {
-        self.api == ApiVersion::V2 && self.spans.iter().all(span::is_unbounded)
-    }
-
     pub fn coverage(&self) -> Coverage {
         Coverage::of(self.api, &self.spans)
     }

@@ -237,28 +237,37 @@ async fn promote_with_lease(
         Box::pin(tenants::enact(cluster, &due, async || lease.check().await)).await?;
         let owner = fence::new_owner(cluster, lease).await?;
         breaks::record(cluster, spans, Cause::Promotion, owner).await?;
-        // These stay closed, as they were in the source.
-        let incomplete = state
-            .incomplete_keyspaces
-            .iter()
-            .flat_map(|id| backup::span::of_keyspace(*id));
-        let incomplete = Vec::from_iter(incomplete.filter_map(|keys| backup::span::select(&keys, spans)));
-        breaks::close(
-            cluster,
-            &incomplete,
-            Holder::Restore,
-            "",
-            fence::new_owner(cluster, lease).await?,
-        )
-        .await?;
+        for Job { id, spans, .. } in incomplete_keyspaces(&state, span) {
+            breaks::close(cluster, &spans, Holder::Restore, &id, fence::new_owner(cluster, lease).await?).await?;
+        }
         // The keys have the same values at this time, at which a comparison can still read them.
         state.target_ts = cluster.pd().timestamp().await?.0;
         lease.advance(Work::Promotion(Some(Box::new(state.clone()))));
         lease.save().await?;
     }
+    for job in incomplete_keyspaces(&state, span) {
+        lease.leave_unfinished(job).await?;
+    }
     breaks::reopen(cluster, spans, Holder::Standby, fence::new_owner(cluster, lease).await?).await?;
     Box::pin(remove_keyspaces(cluster, &state, lease)).await?;
     Ok((state, undone))
+}
+
+/// Returns an unfinished restore for each keyspace that the standby has only in part. Those stay closed, as in the source.
+fn incomplete_keyspaces(state: &StandbyCheckpoint, span: &Span) -> Vec<Job> {
+    let job = |id: &u32| {
+        let keys = backup::span::select(span, &backup::span::of_keyspace(*id))?;
+        Some(Job {
+            id: format!("{}-{id}", state.id),
+            error: "the source was writing this keyspace at the recovery point; restore it from a backup".to_owned(),
+            ..Job::new(
+                Work::restore(Ts(0)),
+                switchover_job::subject(state.source_cluster_id),
+                vec![keys],
+            )
+        })
+    };
+    state.incomplete_keyspaces.iter().filter_map(job).collect()
 }
 
 /// Returns a timestamp above all that the source can have issued by now, such as the fencing tokens of its locks.

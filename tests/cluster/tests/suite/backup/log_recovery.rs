@@ -68,9 +68,15 @@ async fn no_time_inside_a_restore_or_before_a_recovery_is_offered() {
     let resumed = now().await;
     let is_logged = async || intervals(&source, &[&url], "window").iter().any(|(_, to)| *to >= resumed.0);
     wait_until("the log to continue", is_logged).await;
-    assert!(Ts(running_job(&clients).await.work.recoverable_ts().0) < opened);
+    assert!(running_job(&clients).await.work.recoverable_ts() < opened);
     must_fail(&target, &restore(&url, &inside, &[]), 2, "because of a restore");
-    must_fail(&target, &restore(&url, "latest", &[]), 0, "inside an unfinished restore");
+    must_fail(&target, &restore(&url, "latest", &[]), 2, "would leave out the later changes");
+    must_fail(
+        &target,
+        &restore(&url, "latest", &["--prefix", "m"]),
+        0,
+        "inside an unfinished restore",
+    );
     must_succeed(&target, &restore(&url, &inside, &["--prefix", "z"]));
     assert_eq!(restored.txn_pairs().await, pairs(&[("m1", "old"), ("z", "other")]));
     breaks::reopen(&connections, &spans, Holder::Restore, owner).await.unwrap();

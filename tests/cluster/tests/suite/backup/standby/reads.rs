@@ -126,5 +126,12 @@ async fn a_keyspace_that_its_source_is_restoring_stays_incomplete_in_a_standby()
     drop(source);
     run(&target, &["standby", "promote", "--force", "--yes"], 0);
     assert_eq!(must_succeed(&target, &get("blog"))["value"], "old");
-    must_fail(&target, &get("shop"), 2, "only partly restored");
+    must_fail(&target, &get("shop"), 2, "closed until restore job");
+    must_report(&target, "job_unfinished", "restore").await;
+    let jobs = lease::list(&Connections::new(standby.txn.pd())).await.unwrap().unfinished;
+    assert_eq!(jobs.len(), 2, "{jobs:?}");
+    for job in jobs {
+        run(&target, &["job", "remove", &job.id, "--yes"], 0);
+    }
+    run(&target, &["put", "a", "new", "--txn", "--keyspace", "shop"], 0);
 }
