@@ -9,6 +9,7 @@ use backup::summary::Summary;
 use base::{Ts, WallTime, runtime};
 use history::timeline::{Consistency, Kind, State, View, Visibility, Window};
 use pd::role::Role;
+use proto::ferrite_backup::Family;
 use recovery::Site;
 use storage::ApiVersion;
 
@@ -248,7 +249,11 @@ impl World {
     }
 
     /// Checks the time that a restore from a standby or a fenced cluster has reported for the transactional keys in `found`.
-    fn check_source_time(&self, origin: Origin, time: WallTime, keys: &'static str, found: &State) -> Result<()> {
+    fn check_source_time(&self, origin: Origin, summary: &Summary, keys: &'static str, found: &State) -> Result<()> {
+        // The raw keys of a standby have their own time, and the summary shows the earlier one.
+        let mut times = summary.source_times.iter();
+        let own = times.find(|old| old.span.as_ref().is_some_and(|span| span.family() == Family::Txn));
+        let time = own.map_or(summary.time(), |old| WallTime(old.time_ms).max(summary.time()));
         let margin_ms = TIME_MARGINS_MS.0 + self.restarts * TIME_MARGINS_MS.1;
         let mut closures = self.clusters[origin.cluster].past.closures.iter();
         let Some(closure) = closures.find(|it| it.window.contains(origin.finished.unwrap_or(origin.ts)) && it.keys.is_empty())
@@ -379,7 +384,7 @@ impl World {
         let check = |origin| {
             let mut all = found.iter();
             all.try_for_each(|(kind, state)| self.check_origin(origin, *kind, keys, state))?;
-            self.check_source_time(origin, summary.time(), keys, &found[0].1)
+            self.check_source_time(origin, &summary, keys, &found[0].1)
         };
         let checked = origins.iter().copied().rev().map(check).reduce(Result::or);
         checked.unwrap_or_else(|| Err(anyhow!("it is not the data of the directory's owner")))?;

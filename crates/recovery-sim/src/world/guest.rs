@@ -100,12 +100,16 @@ impl World {
 impl Cluster {
     /// Does nothing if the keyspace exists.
     pub async fn create_keyspace(&self, id: u32, name: &str) -> Result<()> {
+        let cluster = Connections::new(self.pd());
+        if Tenants::read(&cluster).await?.keyspaces.iter().any(|it| it.id == id) {
+            return Ok(());
+        }
         let keyspace = KeyspaceMeta {
             id,
             name: name.to_owned(),
             ..KeyspaceMeta::default()
         };
-        Ok(tenants::create_keyspace(&Connections::new(self.pd()), &keyspace).await?)
+        Ok(tenants::create_keyspace(&cluster, &keyspace).await?)
     }
 
     /// Fails unless the guest has its data, or no usable keyspace. A keyspace may have been disabled early, and is enabled again.
