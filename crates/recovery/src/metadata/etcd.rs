@@ -36,6 +36,7 @@ const OWN_PREFIXES: [&str; 8] = [
 /// How often a read tries to take its timestamp between two writes.
 const READS_MAX: usize = 16;
 const RECORDS: &str = "etcd";
+const STATEMENT_PREFIX: &str = "etcd_";
 const RECORD_SUFFIX: &str = ".keys";
 
 /// The clients' keys at a timestamp.
@@ -116,6 +117,18 @@ impl Record {
     pub async fn list(directory: &Directory) -> Result<Vec<Record>> {
         let names = directory.names().await?.files;
         Ok(names.iter().filter_map(|name| Record::parse(name)).collect())
+    }
+
+    /// Returns the records that the log in `parent` [has stated](log::stated), whether or not they exist.
+    pub async fn stated(parent: &Directory) -> Result<Vec<Record>> {
+        let names = parent.join(log::stated::DIRECTORY)?.names_after("").await?;
+        let parse = |name: &String| Record::parse(name.strip_prefix(STATEMENT_PREFIX)?);
+        Ok(names.iter().filter_map(parse).collect())
+    }
+
+    /// The name of its statement.
+    pub fn statement(&self) -> String {
+        format!("{STATEMENT_PREFIX}{}", self.name)
     }
 
     fn parse(name: &str) -> Option<Record> {

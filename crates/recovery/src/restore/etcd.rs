@@ -40,10 +40,12 @@ enum Write {
     Grow,
 }
 
-/// Returns the keys that the log in `directory` has recorded for `ts`, unless its base at `base_ts` has later ones.
+/// Returns the keys that the log in `directory` has recorded for `ts`, unless its base at `base_ts` has later ones. Fails if
+/// the log has lost that record.
 pub async fn of_log(directory: &Location, log: &Log, base_ts: Ts, ts: Ts) -> Result<Option<EtcdKeys>> {
-    let directory = Record::directory(&Directory::open(directory.clone())?)?;
-    let mut records = Record::list(&directory).await?;
+    let parent = Directory::open(directory.clone())?;
+    let (directory, mut records) = (Record::directory(&parent)?, Record::stated(&parent).await?);
+    records.extend(Record::list(&directory).await?);
     records.retain(|record| base_ts < record.ts && record.ts <= ts && log.ownership.has(record.branch, record.ts));
     match records.iter().max_by_key(|record| record.ts) {
         Some(record) => Ok(Some(directory.read_message(&record.name).await?.0)),

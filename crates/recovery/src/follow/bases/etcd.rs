@@ -7,6 +7,8 @@ use std::time::Duration;
 
 use backup::Result;
 use backup::directory::Directory;
+use backup::log::stated;
+use base::level::gates;
 use base::{MonoTime, runtime};
 use futures::{StreamExt, stream};
 use prost::Message;
@@ -73,8 +75,16 @@ impl Writer<'_> {
         if !is_unused && self.recorded.as_ref() != Some(&state.keys) {
             let owner = Owner::open(cluster, parent).await?;
             owner.confirm().await?;
-            let name = Record::new(owner.branch(), state.ts).name;
-            directory.create_message(&name, &state.keys).await?;
+            let (record, changed_until) = (Record::new(owner.branch(), state.ts), &self.session.changed_until);
+            directory.create_message(&record.name, &state.keys).await?;
+            // Like a write, it must not depend on an idle segment.
+            changed_until.set(changed_until.get().max(state.ts));
+            if cluster.pd().cluster_level().await?.has(gates::LOG_REACH) {
+                parent
+                    .join(stated::DIRECTORY)?
+                    .create_message(&record.statement(), &())
+                    .await?;
+            }
             let pause = Duration::from_secs(state.keys.encoded_len() as u64 / BYTES_PER_SECOND);
             self.next_write = self.next_write.max(runtime::now()) + pause.max(PAUSE_MIN);
             self.maybe_trim(&directory).await?;
@@ -130,7 +140,9 @@ impl Writer<'_> {
         let start = starts.min().flatten().unwrap_or_default();
         let mut records = Record::list(directory).await?;
         records.retain(|record| record.ts < start);
+        let statements = self.session.destination.parent.join(stated::DIRECTORY)?;
         for record in records {
+            statements.discard(&record.statement()).await;
             directory.discard(&record.name).await;
         }
         Ok(())
