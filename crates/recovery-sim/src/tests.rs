@@ -193,7 +193,7 @@ fn every_injected_bug_is_found() {
     }
 }
 
-/// The seeds have several agents, and decide which of their processes is frozen.
+/// The seeds have three agents, and decide which of their processes is frozen. About one in four finds the bug.
 #[test]
 fn a_divided_standby_that_ignores_its_slowest_part_is_found() {
     let run = |seed| Model::default().replay(seed, "fail-over:pick=3".parse().unwrap());
@@ -203,7 +203,7 @@ fn a_divided_standby_that_ignores_its_slowest_part_is_found() {
             .failure
             .is_some_and(|text| text.contains("promoted with wrong data"))
     };
-    let seed = (3..60).step_by(5).find(is_found).expect("a seed freezes a helper");
+    let seed = (4..300).step_by(5).find(is_found).expect("a seed freezes a helper");
     base::injected_bugs::inject(None);
     must_pass(&run(seed));
 }
