@@ -193,7 +193,7 @@ fn every_injected_bug_is_found() {
     }
 }
 
-/// The seeds have three agents, and decide which of their processes is frozen. About one in four finds the bug.
+/// The seeds have three agents, and decide which of their processes is frozen. About one in five finds the bug.
 #[test]
 fn a_divided_standby_that_ignores_its_slowest_part_is_found() {
     let run = |seed| Model::default().replay(seed, "fail-over:pick=3".parse().unwrap());
