@@ -258,7 +258,11 @@ fn incomplete_keyspaces(state: &StandbyCheckpoint, span: &Span) -> Vec<Job> {
     let job = |id: &u32| {
         let keys = backup::span::select(span, &backup::span::of_keyspace(*id))?;
         Some(Job {
-            id: format!("{}-{id}", state.id),
+            // A repetition of the promotion chooses the same one.
+            id: format!(
+                "{:016x}",
+                xxhash_rust::xxh3::xxh3_64_with_seed(state.id.as_bytes(), u64::from(*id))
+            ),
             error: "the source was writing this keyspace at the recovery point; restore it from a backup".to_owned(),
             ..Job::new(
                 Work::restore(Ts(0)),

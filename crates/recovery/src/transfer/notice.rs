@@ -132,7 +132,7 @@ impl fmt::Display for Notice {
             Notice::IncompleteKeyspace { id } => write!(
                 f,
                 "warning: keyspace {id} stays closed, because a restore or a standby was writing it in the source; restore it, or open \
-                 it as it is with `ferrite ctl job remove --lost`"
+                 it as it is with `ferrite ctl job remove`"
             ),
             Notice::FencedKeys { keys, subject } => write!(
                 f,
