@@ -40,7 +40,7 @@ pub struct Turn {
     /// While its command was paused, another step has finished its work or changed its cluster's role. The command may then end
     /// in any way, as long as it does no harm, and it is not repeated.
     pub is_overtaken: bool,
-    /// The operator no longer wants the step's goal.
+    /// The operator has given the step up.
     pub is_dropped: bool,
     /// The restore or flashback that its command makes.
     pub change: Option<Change>,

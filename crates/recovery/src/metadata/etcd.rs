@@ -1,4 +1,4 @@
-//! The keys that clients store for good through etcd's API, which a backup of the whole cluster holds.
+//! The keys that clients store without a lease through etcd's API, which a backup of the whole cluster holds.
 //!
 //! A key with a lease belongs to a running process, and the keys of Ferrite and of TiDB describe one cluster, so those are left
 //! out. All others fit into PD's memory, so a backup has them in its manifest. A log has a *record* of all of them for each

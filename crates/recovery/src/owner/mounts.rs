@@ -1,4 +1,4 @@
-//! Tells a new local directory from one whose storage is not mounted.
+//! Distinguishes a new local directory from one whose storage is not mounted.
 //!
 //! Both are empty, and writes to both succeed. A log in a bare mount point would look healthy, fill the wrong disk, and vanish
 //! under the next mount. PD therefore remembers where the cluster has written, and only [`claim`](super::claim()) starts there again.
