@@ -76,7 +76,7 @@ pub use tls::{ClientOptions as TlsOptions, Identity, Pem};
 pub use txn::TurnReply;
 pub use txn::{
     Applied, Check, Entry, ExactEntry, GcPolicy, Isolation, Lease, LeaseOptions, LockWait, Mutation, Outcome, Run, RunOptions,
-    RunStep, Savepoint, Snapshot, Transaction, TxnClient, TxnOptions,
+    RunStep, Savepoint, Snapshot, Transaction, TxnClient, TxnOptions, ranges_to_scan,
 };
 #[doc(hidden)]
 pub use watch::Break;

@@ -4,7 +4,7 @@
 //! of that scope, as a client would. It then advances the GC safe point, below which stores remove versions. It does not rely on
 //! clients for this: an unresolved lock would be rolled back once the commit record of its primary key is gone.
 
-pub mod ranges;
+mod ranges;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -252,7 +252,7 @@ impl Collector {
         let up = views.into_iter().filter(|view| view.liveness == Liveness::Up);
         let stores: Vec<_> = up.map(|view| view.store).collect();
         let dialer = Dialer::new(self.reach.tls.as_ref())?.for_peer();
-        Ok(ranges::to_scan(&dialer, self.handle.cluster().0, &stores, up_to).await)
+        Ok(client::ranges_to_scan(&dialer, self.handle.cluster().0, &stores, up_to).await)
     }
 }
 

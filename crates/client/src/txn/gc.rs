@@ -1,5 +1,7 @@
 //! Resolves leftover locks, which is required before GC removes old versions.
 
+pub(super) mod ranges;
+
 use base::Ts;
 use bytes::Bytes;
 use futures::stream::{self, BoxStream};

@@ -57,6 +57,7 @@ use tls::Dialer;
 pub use apply::{Applied, Check, Mutation};
 pub use entry::{Entry, ExactEntry};
 pub use gc::GcPolicy;
+pub use gc::ranges::ranges_to_scan;
 pub use lease::{Lease, LeaseOptions};
 pub use options::{Isolation, LockWait, TxnOptions};
 pub use outcome::Outcome;

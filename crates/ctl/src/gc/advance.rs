@@ -12,7 +12,6 @@ use anyhow::{Context, Result, bail, ensure};
 use base::{MonoTime, TimeSpan, Ts, WallTime};
 use client::{Api, ClientOptions, GcPolicy, KeyRange, Keyspace, RawClient, TxnClient};
 use pd::gc::Scope;
-use pd_server::gc_driver::ranges;
 use proto::ferrite_feed::ListRequest;
 use proto::kvrpcpb::LockInfo;
 use proto::pdpb::pd_client::PdClient;
@@ -195,7 +194,7 @@ async fn transactions(global: &Args, api_version: &str, now: Ts, target: Ts) -> 
     let running = RunningTransactions {
         now,
         has_keyspaces,
-        ranges: ranges::to_scan(pd.dialer(), pd.cluster_id(), &stores, target).await,
+        ranges: client::ranges_to_scan(pd.dialer(), pd.cluster_id(), &stores, target).await,
         oldest: Mutex::default(),
     };
     client.resolve_locks_for_gc(target, &running).await?;
