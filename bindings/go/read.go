@@ -91,7 +91,7 @@ func newScanOptions(options []ScanOption) scanOptions {
 	return all
 }
 
-// A Reader is a [DB], a [Snapshot] or a [Txn].
+// A Reader is a [DB], a [Snapshot], a [StaleSnapshot] or a [Txn].
 type Reader interface {
 	// Get returns the value of key, or ErrNotFound.
 	Get(ctx context.Context, key []byte) ([]byte, error)
@@ -168,6 +168,18 @@ func (s *Snapshot) GetEntry(ctx context.Context, key []byte) (Entry, error) {
 
 // BatchGet implements [Reader].
 func (s *Snapshot) BatchGet(ctx context.Context, keys ...[]byte) ([]Entry, error) {
+	return readFunc(s.read).batchGet(ctx, keys)
+}
+
+// Scan implements [Reader].
+func (s *Snapshot) Scan(ctx context.Context, keys Range, options ...ScanOption) iter.Seq2[Entry, error] {
+	return readFunc(s.read).scan(ctx, keys, newScanOptions(options))
+}
+
+// A readFunc sends a request to one snapshot.
+type readFunc func(ctx context.Context, route string, request readRequest) (readResponse, error)
+
+func (read readFunc) batchGet(ctx context.Context, keys [][]byte) ([]Entry, error) {
 	if len(keys) == 0 {
 		return nil, nil
 	}
@@ -175,24 +187,19 @@ func (s *Snapshot) BatchGet(ctx context.Context, keys ...[]byte) ([]Entry, error
 	if len(keys) == 1 {
 		route, request = "get", readRequest{span: span{Key: request.Keys[0]}}
 	}
-	response, err := s.read(ctx, route, request)
+	response, err := read(ctx, route, request)
 	if response.Entry != nil {
 		return []Entry{response.Entry.entry()}, nil
 	}
 	return mapped(response.Entries, wireEntry.entry), err
 }
 
-// Scan implements [Reader].
-func (s *Snapshot) Scan(ctx context.Context, keys Range, options ...ScanOption) iter.Seq2[Entry, error] {
-	return s.scan(ctx, keys, newScanOptions(options))
-}
-
-func (s *Snapshot) scan(ctx context.Context, keys Range, options scanOptions) iter.Seq2[Entry, error] {
+func (read readFunc) scan(ctx context.Context, keys Range, options scanOptions) iter.Seq2[Entry, error] {
 	return func(yield func(Entry, error) bool) {
 		request := readRequest{span: keys.span(), Reverse: options.reverse, KeysOnly: options.keysOnly}
 		for left := options.limit; left > 0 && !keys.isEmpty(); {
 			request.Limit = min(max(2*request.Limit, pageEntriesMin), pageEntriesMax, left)
-			page, err := s.read(ctx, "scan", request)
+			page, err := read(ctx, "scan", request)
 			if err != nil {
 				yield(Entry{}, err)
 				return

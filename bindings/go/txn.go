@@ -225,7 +225,7 @@ func (t *Txn) merge(ctx context.Context, keys Range, options scanOptions) iter.S
 		}
 		// Each write can hide one stored entry.
 		options.limit = min(options.limit, math.MaxInt-len(own)) + len(own)
-		for stored, err := range t.snapshot.scan(ctx, keys, options) {
+		for stored, err := range readFunc(t.snapshot.read).scan(ctx, keys, options) {
 			if err != nil {
 				yield(Entry{}, err)
 				return

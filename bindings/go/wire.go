@@ -62,6 +62,8 @@ type readRequest struct {
 	Reverse  bool   `json:"reverse,omitzero"`
 	KeysOnly bool   `json:"keys_only,omitzero"`
 	TS       uint64 `json:"ts,string,omitzero"`
+	// StaleSnapshot replaces TS.
+	StaleSnapshot string `json:"stale_snapshot,omitzero"`
 
 	inTxn bool
 }

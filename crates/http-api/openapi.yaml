@@ -35,6 +35,8 @@ paths:
               properties:
                 key: {$ref: "#/components/schemas/Bytes"}
                 ts: {$ref: "#/components/schemas/ReadTimestamp"}
+                stale_snapshot: {$ref: "#/components/schemas/StaleSnapshot"}
+              not: {required: [ts, stale_snapshot]}
       responses:
         "200":
           description: The key's entry, which is null if the key is absent.
@@ -64,6 +66,8 @@ paths:
               properties:
                 keys: {type: array, maxItems: 10000, items: {$ref: "#/components/schemas/Bytes"}}
                 ts: {$ref: "#/components/schemas/ReadTimestamp"}
+                stale_snapshot: {$ref: "#/components/schemas/StaleSnapshot"}
+              not: {required: [ts, stale_snapshot]}
       responses:
         "200":
           description: The entries that exist, in key order. If they exceed 16 MiB, the request fails with `too_large`.
@@ -102,6 +106,8 @@ paths:
                 reverse: {type: boolean, default: false}
                 keys_only: {type: boolean, default: false, description: Leaves the values empty.}
                 ts: {$ref: "#/components/schemas/ReadTimestamp"}
+                stale_snapshot: {$ref: "#/components/schemas/StaleSnapshot"}
+              not: {required: [ts, stale_snapshot]}
       responses:
         "200":
           description: A page, which ends after `limit` entries or once it has 1 MiB.
@@ -116,7 +122,7 @@ paths:
                   next:
                     description: The request for the next page, which may turn out empty. Null at the end of the range.
                     type: [object, "null"]
-                    required: [start, end, limit, reverse, keys_only, ts]
+                    required: [start, end, limit, reverse, keys_only]
                     properties:
                       start: {$ref: "#/components/schemas/Bytes"}
                       end: {$ref: "#/components/schemas/Bytes"}
@@ -124,6 +130,7 @@ paths:
                       reverse: {type: boolean}
                       keys_only: {type: boolean}
                       ts: {$ref: "#/components/schemas/Timestamp"}
+                      stale_snapshot: {$ref: "#/components/schemas/StaleSnapshot"}
         default: {$ref: "#/components/responses/Error"}
   /put:
     parameters: *parameters
@@ -356,6 +363,33 @@ paths:
                 properties:
                   ts: {$ref: "#/components/schemas/Timestamp"}
         default: {$ref: "#/components/responses/Error"}
+  /stale-snapshot:
+    parameters: *parameters
+    post:
+      operationId: staleSnapshot
+      summary: Get the latest snapshot of a range that a standby or a fenced cluster serves
+      description: The range is given as in `Span`. On a primary, the snapshot is the present.
+      requestBody:
+        required: true
+        content:
+          application/json:
+            example: {prefix: user/}
+            schema: {$ref: "#/components/schemas/Span"}
+      responses:
+        "200":
+          description: A snapshot for `get`, `batch-get` and `scan`.
+          content:
+            application/json:
+              schema:
+                type: object
+                required: [stale_snapshot, stale_time_ms]
+                properties:
+                  stale_snapshot: {$ref: "#/components/schemas/StaleSnapshot"}
+                  stale_time_ms:
+                    description: When the primary had this state, since the Unix epoch. Null on a primary.
+                    type: [integer, "null"]
+                    format: int64
+        default: {$ref: "#/components/responses/Error"}
   /watch:
     parameters: *parameters
     post:
@@ -463,6 +497,9 @@ components:
     ReadTimestamp:
       $ref: "#/components/schemas/Timestamp"
       description: The snapshot to read. The default is a new timestamp, which no other request gets.
+    StaleSnapshot:
+      description: From the operation `stale-snapshot`, instead of `ts`. A read of keys outside its range is refused.
+      type: string
     Token:
       description: From the operation `token`. It identifies one write for `outcome`, and must never be sent with a different one.
       type: string

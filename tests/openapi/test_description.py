@@ -20,11 +20,11 @@ from schemathesis import GenerationMode
 EXAMPLES = int(os.environ.get("FERRITE_OPENAPI_EXAMPLES", "10"))
 TIMEOUT = 60
 OPERATIONS = ["get", "batch-get", "scan", "put", "delete", "apply", "commit", "token", "outcome"]
-OPERATIONS += ["turn", "end-turn", "timestamp", "watch"]
+OPERATIONS += ["turn", "end-turn", "timestamp", "stale-snapshot", "watch"]
 # What the data can make of a well-formed request, such as a timestamp that was never issued.
 OUTCOMES = {"check_failed", "conflict", "too_old", "refused"}
 # A schema cannot express a token's checksum, or the range of a number in a string.
-BEYOND_SCHEMAS = ("a whole token", "a signed 64-bit integer")
+BEYOND_SCHEMAS = ("a whole token", "a whole stale snapshot", "a signed 64-bit integer")
 
 
 class Server:
@@ -131,6 +131,8 @@ def test_responses_that_drawn_requests_rarely_get(server: Server) -> None:
     before = server.call("put", {"key": key, "value": "1", "ttl_ms": 600_000})["commit_ts"]
     assert server.call("get", {"key": key})["entry"]["expires_at_ms"]
     assert server.call("scan", server.call("scan", {"prefix": "rare/", "limit": 1})["next"])["next"] is None
+    stale = {"stale_snapshot": server.call("stale-snapshot", {"prefix": "rare/"})["stale_snapshot"]}
+    assert server.call("scan", server.call("scan", {"prefix": "rare/", "limit": 1, **stale})["next"])["next"] is None
     assert server.call("apply", {"checks": [{"key": key, "exists": False}]})["error"]["current"]["value"] == "1"
     commit = {"ts": before, "reads": [{"key": key}], "mutations": [{"op": "add", "key": key, "amount": 1}]}
     with server.post("watch", {"prefix": "rare/", "snapshot": True, "old_values": True}) as response:

@@ -1185,6 +1185,25 @@ struct ferrite_snapshot *ferrite_txns_snapshot_from(const struct ferrite_txns *t
                                                     uint64_t ts,
                                                     uint32_t read_from);
 
+// Creates a snapshot of the keys in [`start`, `end`) that a standby or a fenced cluster serves. Its first read gets the recovery
+// point, or the present on a primary. It rejects reads of other keys.
+//
+// # Safety
+// The rules at the top of this header apply.
+struct ferrite_snapshot *ferrite_txns_stale_snapshot(const struct ferrite_txns *txns,
+                                                     struct ferrite_bytes start,
+                                                     struct ferrite_bytes end);
+
+// Gets the time at which the primary had the state of a stale snapshot, in Unix milliseconds: `ferrite_result_number`, which
+// returns false on a primary. It counts as a read.
+//
+// # Safety
+// The rules at the top of this header apply.
+void ferrite_snapshot_stale_time(const struct ferrite_snapshot *snapshot,
+                                 ferrite_done done,
+                                 void *user,
+                                 struct ferrite_call **call);
+
 // Reads a key: `ferrite_result_value`.
 //
 // # Safety

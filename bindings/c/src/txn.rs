@@ -241,6 +241,37 @@ pub unsafe extern "C" fn ferrite_txns_snapshot_from(txns: *const TxnsHandle, ts:
     unsafe { derive(txns, |txns| boxed(SnapHandle(txns.0.snapshot(ts, from)))) }
 }
 
+/// Creates a snapshot of the keys in [`start`, `end`) that a standby or a fenced cluster serves. Its first read gets the recovery
+/// point, or the present on a primary. It rejects reads of other keys.
+///
+/// # Safety
+/// The rules at the top of this header apply.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn ferrite_txns_stale_snapshot(txns: *const TxnsHandle, start: Slice, end: Slice) -> *mut SnapHandle {
+    // SAFETY: the caller follows the rules at the top of the header.
+    unsafe {
+        derive(txns, |txns| {
+            boxed(SnapHandle(txns.0.stale_snapshot(range(start.copy(), end.copy()))))
+        })
+    }
+}
+
+/// Gets the time at which the primary had the state of a stale snapshot, in Unix milliseconds: `ferrite_result_number`, which
+/// returns false on a primary. It counts as a read.
+///
+/// # Safety
+/// The rules at the top of this header apply.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn ferrite_snapshot_stale_time(
+    snapshot: *const SnapHandle,
+    done: Done,
+    user: *mut c_void,
+    call: *mut *mut CallHandle,
+) {
+    // SAFETY: the caller follows the rules at the top of the header.
+    unsafe { launch(done, user, call, || get(snapshot).0.stale_time()) }
+}
+
 /// Reads a key: `ferrite_result_value`.
 ///
 /// # Safety

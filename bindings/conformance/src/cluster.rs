@@ -1,16 +1,18 @@
 //! A cluster of PD and three stores in separate processes, with fault injection.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use bytes::Bytes;
-use client::{Api, ClientOptions, Keyspace, RawClient, TxnClient};
+use client::{Api, ClientOptions, KeyRange, Keyspace, Mutation, RawClient, TxnClient};
 use proto::kvrpcpb::GetLockWaitInfoRequest;
 use proto::pdpb::Region;
 use proto::tikvpb::tikv_client::TikvClient;
 use tempfile::TempDir;
 use test_cluster::{Launch, Node, Part};
+use testkit::Process;
 use tokio::runtime::Runtime;
 
 /// Allows for a busy machine. A healthy cluster is much faster.
@@ -21,13 +23,15 @@ const STORES: usize = 3;
 pub struct Cluster {
     /// PD, followed by the stores.
     processes: test_cluster::Cluster,
+    binary: PathBuf,
+    has_standby: bool,
     pub endpoint: String,
     /// The addresses of the stores' entry ports.
     pub entry_ports: Vec<String>,
     runtime: Runtime,
     client: RawClient,
     txns: TxnClient,
-    _dir: TempDir,
+    dir: TempDir,
 }
 
 impl Cluster {
@@ -72,22 +76,20 @@ impl Cluster {
         processes.wait_until_ready()?;
         let endpoint = processes.endpoints().remove(0);
         let runtime = Runtime::new()?;
-        let options = ClientOptions {
-            api: Api::V2(Keyspace::Id(0)),
-            deadline: Duration::from_secs(2),
-            ..Default::default()
-        };
+        let options = client_options(Duration::from_secs(2));
         let endpoints = std::slice::from_ref(&endpoint);
         let client = runtime.block_on(RawClient::connect(endpoints, options.clone()))?;
         let txns = runtime.block_on(TxnClient::connect(endpoints, options))?;
         let cluster = Cluster {
             processes,
+            binary: binary.to_owned(),
+            has_standby: false,
             endpoint,
             entry_ports,
             runtime,
             client,
             txns,
-            _dir: dir,
+            dir,
         };
         cluster.wait_until("every region is on all stores", || cluster.is_replicated())?;
         Ok(cluster)
@@ -110,6 +112,41 @@ impl Cluster {
         let message = String::from_utf8_lossy(&output.stderr);
         anyhow::ensure!(output.status.success(), "ctl {}: {message}", args.join(" "));
         Ok(())
+    }
+
+    /// Makes the keys that share the first path segment of `keys` a standby, whose source is then lost. In its recovery point,
+    /// each of `keys` has the value `copied`. [`Cluster::heal`] promotes it.
+    pub fn become_standby(&mut self, keys: &[Vec<u8>]) -> Result<()> {
+        let prefix = keys[0]
+            .split_inclusive(|byte| *byte == b'/')
+            .next()
+            .context("a key has a prefix")?;
+        let launch = Launch {
+            args: ["--api-version", "v2"].map(str::to_owned).into(),
+            timeout: TIMEOUT,
+            ..Launch::new(&self.binary)
+        };
+        let mut source = launch.spawn(&[Part::Both])?;
+        source.wait_until_ready()?;
+        self.runtime.block_on(async {
+            let client = TxnClient::connect(&source.endpoints(), client_options(TIMEOUT)).await?;
+            let puts = keys.iter().map(|key| Mutation::put(key.clone(), "copied"));
+            client.apply(Vec::new(), puts.collect()).await.map(drop)
+        })?;
+        let (from, hex) = (source.endpoints().remove(0), crate::protocol::hex(prefix));
+        let mut follower = Command::new(&self.binary);
+        follower.args(["ctl", "--pd-addr", &self.endpoint, "--keyspace", "DEFAULT", "--hex"]);
+        follower.args(["standby", "follow", "--txn", "--prefix", &hex, "--from", &from]);
+        follower.args(["--from-keyspace", "DEFAULT"]);
+        let _follower = Process::start("standby", &mut follower, self.dir.path())?;
+        self.has_standby = true;
+        let is_copied = async || {
+            let snapshot = self.txns.recovery_point(KeyRange::prefix(prefix.to_vec())).await?;
+            anyhow::Ok(snapshot.batch_get(keys.to_vec()).await?.len() == keys.len())
+        };
+        self.wait_until("the standby has a recovery point", || {
+            self.runtime.block_on(is_copied()).unwrap_or(false)
+        })
     }
 
     /// Injects or heals a fault. Faults that affect a leader choose the region of `key`.
@@ -182,6 +219,9 @@ impl Cluster {
 
     /// Heals all faults, and waits until every region serves reads.
     pub fn heal(&mut self) -> Result<()> {
+        if std::mem::take(&mut self.has_standby) {
+            self.ctl(&["standby", "promote", "--force", "--yes"])?;
+        }
         let mut healed = false;
         for node in &mut self.processes.nodes {
             match node.process() {
@@ -248,5 +288,13 @@ impl Cluster {
 
     fn wait_until(&self, what: &str, condition: impl FnMut() -> bool) -> Result<()> {
         self.processes.wait_until(what, condition)
+    }
+}
+
+fn client_options(deadline: Duration) -> ClientOptions {
+    ClientOptions {
+        api: Api::V2(Keyspace::Id(0)),
+        deadline,
+        ..Default::default()
     }
 }

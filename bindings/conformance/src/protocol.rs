@@ -68,6 +68,7 @@
 //! Their `txns.connect` opens a database. It also has the reads of a snapshot, and `txns.put`, `txns.put_keeping_ttl` and
 //! `txns.delete`. A snapshot at the greatest timestamp is the database itself. With `tuple=true`, the runner unpacks `key` or
 //! `prefix`, and passes the tuple. Every `ttl_ms` goes to the API's one TTL argument. An error also has its code as `reason`.
+//! `txns.stale_snapshot` takes `on as prefix`, and `snapshot.stale_time` returns its time in milliseconds, or 0 on a primary.
 
 use std::collections::BTreeMap;
 

@@ -198,6 +198,7 @@ fn inject_fault(setup: &Setup, cluster: &mut Cluster, participants: &[Participan
         "dead-before-commit" => keys.iter().try_for_each(|key| cluster.leave_prewrite(key, false)),
         "dead-after-commit" => keys.iter().try_for_each(|key| cluster.leave_prewrite(key, true)),
         "enable-feeds" => keys.iter().try_for_each(|prefix| cluster.enable_raw_feed(prefix)),
+        "become-standby" => cluster.become_standby(&keys),
         "split-regions" => cluster.split_at(&keys),
         _ => cluster.fault(fault, &keys[0]),
     }

@@ -28,7 +28,7 @@ pub enum Reply {
     /// The remaining TTL, if the key exists.
     Ttl(Option<Ttl>),
     Checksum(Checksum),
-    /// A timestamp; `None` for the commit of a transaction that wrote nothing.
+    /// A timestamp or a time. `None` for the commit of a transaction that wrote nothing, and for the stale time of a primary.
     Ts(Option<u64>),
     Count(u64),
     Flag(bool),

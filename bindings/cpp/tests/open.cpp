@@ -110,6 +110,7 @@ bool on_database(std::shared_ptr<ferrite::database> db, const std::string& id, c
     }
     if (verb == "snapshot" && with.ts == UINT64_MAX) return store(name, db), say(id + " ok"), true;
     if (verb == "snapshot") return keep(id, line, db->snapshot(with.ts));
+    if (verb == "stale_snapshot") return keep(id, line, db->stale_snapshot(range_of(line)));
     return read_or_write(*db, id, verb, line);
 }
 
@@ -135,7 +136,10 @@ bool operate(const std::string& id, const std::string& operation, const line& li
     handle on = find(get(line, "on"));
     if (auto* db = std::get_if<std::shared_ptr<ferrite::database>>(&on)) return on_database(*db, id, verb, line);
     if (auto* txn = std::get_if<std::shared_ptr<ferrite::txn>>(&on)) return on_transaction(**txn, id, verb, line);
-    return read(*std::get<std::shared_ptr<ferrite::view>>(on), id, verb, line);
+    auto view = std::get<std::shared_ptr<ferrite::view>>(on);
+    if (verb != "stale_time") return read(*view, id, verb, line);
+    auto text = +[](std::optional<ferrite::time_ms> time) { return text_of(ferrite::detail::unix_millis(time)); };
+    return answer(id, view->stale_time(), text), true;
 }
 
 // Returns the description of an element that compare.py expects.

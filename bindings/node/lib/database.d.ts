@@ -76,6 +76,11 @@ export interface View<V = Buffer> {
   close(): void
 }
 
+export interface StaleView<V = Buffer> extends View<V> {
+  /** Returns when the primary had this state, or undefined on a primary. It counts as a read. */
+  staleTime(options?: CallOptions): Promise<Date | undefined>
+}
+
 /**
  * A transaction, whose reads see its own writes. Its commit fails if a call is still in flight, or if a write has failed and no
  * savepoint has undone it. Catching the write's error does not change that.
@@ -152,6 +157,11 @@ export interface Database<V = Buffer> extends View<V> {
   applyOrThrow(checks: Iterable<Check>, mutations: Iterable<Mutation>, options?: CallOptions): Promise<Committed>
   /** Returns a view whose reads all see the moment of its first read, or the timestamp `ts`. */
   snapshot(ts?: bigint, options?: SnapshotOptions): Promise<View<V>>
+  /**
+   * Returns the latest view that a standby or a fenced cluster serves at its first read, or the present on a primary. It has the
+   * keys that `scan` would yield, and rejects reads of others.
+   */
+  staleSnapshot(options?: KeyRange & CallOptions): Promise<StaleView<V>>
   /** Watches one `key`, or the keys that `scan` would yield, from now on or `after` a checkpoint. */
   watch<K extends Key = Bytes>(
     options?: Omit<WatchOptions, keyof KeyRange | 'key'> & KeyRange<K> & { key?: K },

@@ -1,13 +1,13 @@
 'use strict'
 // `open` and its database. The library supplies the defaults, such as serializable transactions. database.d.ts documents the calls.
 
-const { op } = require('./wire')
-const { start, quick } = require('./calls')
+const { op, Arguments } = require('./wire')
+const { start, quick, Held } = require('./calls')
 const { TxnClient, connect, watchArguments } = require('./clients')
 const { encodeKey, encodeRange, Decoder } = require('./codec')
-const { optionsOf, signalOf } = require('./options')
+const { known, optionsOf, signalOf } = require('./options')
 const { run, transactionArguments } = require('./run')
-const { View, Txn, Changes, keyArguments, putCall } = require('./views')
+const { View, StaleView, Txn, Changes, keyArguments, putCall } = require('./views')
 
 async function open(endpoints = '127.0.0.1:2379', ...rest) {
   if (endpoints?.[Symbol.iterator] === undefined) throw new TypeError('expected the endpoints first, and then the options')
@@ -57,6 +57,13 @@ class Database extends View {
 
   async snapshot(...args) {
     return new View(await this.#client.snapshot(...args), this.#decoder)
+  }
+
+  async staleSnapshot(...rest) {
+    const options = known(rest, ['prefix', 'start', 'end'])
+    const keys = encodeRange(options)
+    const handle = await quick(this.handle, op.staleSnapshot, new Arguments().range(keys.start, keys.end), options.signal)
+    return new StaleView(new Held(Number(handle)), this.#decoder)
   }
 
   async watch(...rest) {

@@ -71,6 +71,13 @@ class View {
   }
 }
 
+class StaleView extends View {
+  async staleTime(...rest) {
+    const milliseconds = await start(this.handle, op.staleTime, none, signalOf(rest))
+    return milliseconds === undefined ? undefined : new Date(Number(milliseconds))
+  }
+}
+
 /**
  * A transaction. The library enforces the commit rule, and this class reports what only it can see: a write that failed before it
  * reached the library, and a call whose result has not reached the program.
@@ -204,4 +211,4 @@ async function* batchesOf(watch) {
   }
 }
 
-module.exports = { View, Txn, Changes, batchesOf, keyArguments, putCall }
+module.exports = { View, StaleView, Txn, Changes, batchesOf, keyArguments, putCall }

@@ -11,7 +11,7 @@ const op = {
   withReplicaReads: 30, startTs: 31, watch: 32, nextBatch: 33, close: 34, acknowledge: 35, abandon: 36, run: 37,
   commitAttempt: 38, abortAttempt: 39, outcome: 40, apply: 41, putExpiring: 42, getEntry: 43, batchGetEntries: 44,
   scanEntries: 45, hold: 46, resume: 47, lock: 48, holder: 49, guard: 50, isHeld: 51, lost: 52, release: 53,
-  open: 54, failWrite: 55, failInFlight: 56,
+  open: 54, failWrite: 55, failInFlight: 56, staleSnapshot: 57, staleTime: 58,
 }
 
 const changeKinds = ['put', 'delete', 'delete_range', 'ingest']

@@ -38,6 +38,10 @@ async function operate(operation, line, signal) {
       return keep(on.begin({ pessimistic: given.pessimistic, signal }))
     case 'snapshot':
       return keep(line.ts === String(LATEST) ? on : on.snapshot(line.ts && BigInt(line.ts)))
+    case 'stale_snapshot':
+      return keep(on.staleSnapshot(range))
+    case 'stale_time':
+      return numberText(Number((await on.staleTime({ signal })) ?? 0))
     case 'run':
       return increment(on, line, { pessimistic: given.pessimistic, signal })
     case 'get':

@@ -16,9 +16,9 @@ from .codec import Key, Value
 from .forks import PerProcess
 from .results import Applied, Change, ChangeBatch, Entry, V, decode_applied
 from .runs import Outcome, RunOptions
-from .views import Lock, Reader, Transaction, Watch
+from .views import Lock, Reader, StaleReader, Transaction, Watch
 
-__all__ = ["Applied", "Change", "ChangeBatch", "Database", "Entry", "Lock", "Reader", "Transaction", "Watch", "open"]
+__all__ = ["Applied", "Change", "ChangeBatch", "Database", "Entry", "Lock", "Reader", "StaleReader", "Transaction", "Watch", "open"]
 
 T = TypeVar("T")
 Endpoints = str | os.PathLike[str] | Iterable[str]
@@ -83,6 +83,11 @@ class Database(Reader[V]):
         """Returns a view whose reads all see the moment of its first read, or the timestamp ``ts``."""
         snapshot = self._client().snapshot(ts, read_from=read_from)
         return Reader(lambda: snapshot, self._decode)
+
+    def stale_snapshot(self, prefix: Key | None = None, *, start: Key | None = None, end: Key | None = None) -> StaleReader[V]:
+        """Returns the latest view that a standby or a fenced cluster serves at its first read, or the present on a primary. It has
+        the keys that :meth:`scan` would yield, and rejects reads of others."""
+        return StaleReader(self._client()._native.stale_snapshot(*codec.encode_range(prefix, start, end)), self._decode)
 
     def watch(
         self,

@@ -6,7 +6,8 @@ from collections.abc import Callable, Iterable, Iterator
 from datetime import timedelta
 from typing import Any, Generic, Self
 
-from . import batches, clients, codec, forks, leases, watch
+from . import _native, batches, clients, codec, forks, leases, watch
+from .calls import Call
 from .codec import Key, Value
 from .errors import ClosedError
 from .results import (
@@ -21,7 +22,7 @@ from .results import (
 )
 
 # Programs and pickles of 0.5.0 look for the results here.
-__all__ = ["Applied", "Change", "ChangeBatch", "Entry", "Lock", "Reader", "Transaction", "V", "Watch"]
+__all__ = ["Applied", "Change", "ChangeBatch", "Entry", "Lock", "Reader", "StaleReader", "Transaction", "V", "Watch"]
 
 
 class Reader(Generic[V]):
@@ -69,6 +70,19 @@ class Reader(Generic[V]):
 
     def _value(self, value: bytes | None) -> V | None:
         return decode_value(value, self._decode)
+
+
+class StaleReader(Reader[V]):
+    """The view of :meth:`Database.stale_snapshot`."""
+
+    def __init__(self, native: _native.Snapshot, decode: Callable[[bytes], V]) -> None:
+        super().__init__(lambda: clients.Snapshot(native), decode)
+        self._native = native
+
+    def stale_time(self) -> float | None:
+        """Returns when the primary had this state in seconds since the Unix epoch, or None on a primary. It counts as a read."""
+        time_ms: int | None = Call(self._native.stale_time()).wait()
+        return None if time_ms is None else time_ms / 1000
 
 
 class Transaction(Reader[V]):

@@ -175,6 +175,10 @@ impl Txns {
         Ok(Snapshot(self.0.snapshot(ts, from)))
     }
 
+    fn stale_snapshot(&self, start: Blob, end: Blob) -> Snapshot {
+        Snapshot(self.0.stale_snapshot(binding::range(start.0, end.0)))
+    }
+
     fn watch(&self, start: Blob, end: Blob, options: String) -> Operation {
         Operation::new(self.0.watch(binding::range(start.0, end.0), options))
     }
@@ -335,6 +339,10 @@ pub struct Snapshot(pub binding::Snap);
 
 #[pymethods]
 impl Snapshot {
+    fn stale_time(&self) -> Operation {
+        Operation::new(self.0.stale_time())
+    }
+
     fn get(&self, key: Blob) -> Operation {
         Operation::new(self.0.get(key.0))
     }

@@ -118,6 +118,8 @@ async def on_keys(on: Any, verb: str, line: Line) -> str:
             return value_text(await call(getattr(on, verb), key))
         case "get_entry":
             return entry_text(line["key"], await call(on.get_entry, key))
+        case "stale_time":
+            return number_text(milliseconds(await call(on.stale_time)))
         case "expiry":
             return number_text(milliseconds((await call(on.get_entry, key)).expires_at))
         case "batch_get":
@@ -156,6 +158,8 @@ async def on_database(db: Any, verb: str, line: Line) -> str:
         case "snapshot":
             ts = int(line["ts"]) if "ts" in line else None
             handles[line["as"]] = db if ts == ferrite_client.LATEST else db.snapshot(ts)
+        case "stale_snapshot":
+            handles[line["as"]] = db.stale_snapshot(**range_of(line))
         case "run":
             return await run(db, line)
         case "apply":

@@ -193,7 +193,8 @@ impl Database {
         Ok(self.snapshot_at(self.timestamp().await?))
     }
 
-    /// Returns the latest view of `keys` that a standby or a fenced cluster serves; see [`TxnClient::recovery_point`].
+    /// Returns the latest view of `keys` that a standby or a fenced cluster serves, or the present on a primary. It rejects reads
+    /// of other keys.
     pub async fn stale_snapshot(&self, keys: impl Keys) -> Result<Snapshot, Error> {
         self.client.recovery_point(keys.into_range()).await.map(Snapshot)
     }

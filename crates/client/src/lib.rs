@@ -72,12 +72,12 @@ pub use scan::ScanOptions;
 #[doc(hidden)]
 pub use simulator as runtime;
 pub use tls::{ClientOptions as TlsOptions, Identity, Pem};
-#[doc(hidden)]
-pub use txn::TurnReply;
 pub use txn::{
     Applied, Check, Entry, ExactEntry, GcPolicy, Isolation, Lease, LeaseOptions, LockWait, Mutation, Outcome, Run, RunOptions,
     RunStep, Savepoint, Snapshot, Transaction, TxnClient, TxnOptions, ranges_to_scan,
 };
+#[doc(hidden)]
+pub use txn::{RecoveryPoint, TurnReply};
 #[doc(hidden)]
 pub use watch::Break;
 pub use watch::{Change, ChangeBatch, ChangeDetails, ChangeKind, Watch, WatchError, WatchOptions};

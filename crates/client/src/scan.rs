@@ -138,6 +138,11 @@ impl Cursor {
         self.done || self.left == 0
     }
 
+    /// Returns true if all remaining keys are in a wire range.
+    pub fn is_within(&self, range: &KeyRange) -> bool {
+        self.range.is_empty() || self.range.hull(range) == *range
+    }
+
     /// Divides the page size by 16. Returns false if it was already one pair.
     fn shrink(&mut self) -> bool {
         let before = self.limit();

@@ -28,6 +28,7 @@ mod request;
 mod response;
 mod route;
 mod sessions;
+mod stale;
 mod tokens;
 mod turns;
 mod watch;

@@ -7,15 +7,16 @@ use axum::http::StatusCode;
 use axum::response::Response;
 use base::Ts;
 use bytes::Bytes;
-use client::{KeyRange, ScanOptions};
+use client::{KeyRange, RecoveryPoint, ScanOptions, Snapshot};
 use futures::TryStreamExt as _;
 use serde::Serialize;
 use serde_json::json;
 
 use crate::call::{Call, by_size};
 use crate::failure::{Code, Failure};
-use crate::request::Scan;
+use crate::request::{Moment, Scan};
 use crate::response::{self, Data, Digits, EntryView};
+use crate::stale;
 
 /// The keys and values at which a page ends.
 const PAGE_BYTES: usize = 1 << 20;
@@ -50,7 +51,42 @@ struct NextPage {
     limit: usize,
     reverse: bool,
     keys_only: bool,
-    ts: Digits,
+    #[serde(flatten)]
+    moment: NextMoment,
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "snake_case")]
+enum NextMoment {
+    Ts(Digits),
+    StaleSnapshot(String),
+}
+
+/// The snapshot of a request.
+struct View<'a> {
+    call: &'a Call,
+    ts: Ts,
+    point: Option<&'a RecoveryPoint>,
+}
+
+impl<'a> View<'a> {
+    async fn open(call: &'a Call, moment: &'a Moment) -> Result<View<'a>, Failure> {
+        let (named, point) = match moment {
+            Moment::Now => (None, None),
+            Moment::At(ts) => (Some(*ts), None),
+            Moment::Stale(point) => (Some(point.ts), Some(&**point)),
+        };
+        let ts = call.read_ts(named).await?;
+        Ok(View { call, ts, point })
+    }
+
+    /// Its deadline is the time that is left.
+    fn snapshot(&self) -> Snapshot {
+        match self.point {
+            Some(point) => self.call.client().snapshot_of(point.clone()),
+            None => self.call.client().snapshot(self.ts),
+        }
+    }
 }
 
 /// The entries that have been read so far.
@@ -77,21 +113,27 @@ pub async fn timestamp(call: &Call) -> Result<Response, Failure> {
     Ok(response::small(&json!({ "ts": Digits(call.read_ts(None).await?.0) })))
 }
 
-pub async fn get(call: &Call, key: Bytes, ts: Option<Ts>) -> Result<Response, Failure> {
-    let ts = call.read_ts(ts).await?;
-    respond(call, || read_one(call, key.clone(), ts)).await
+pub async fn stale_snapshot(call: &Call, keys: KeyRange) -> Result<Response, Failure> {
+    let point = call.client().find_recovery_point(keys).await?;
+    let body = json!({ "stale_snapshot": stale::format(&point), "stale_time_ms": point.stale_time_ms });
+    Ok(response::small(&body))
 }
 
-pub async fn batch_get(call: &Call, mut keys: Vec<Bytes>, ts: Option<Ts>) -> Result<Response, Failure> {
+pub async fn get(call: &Call, key: Bytes, moment: Moment) -> Result<Response, Failure> {
+    let view = View::open(call, &moment).await?;
+    respond(call, || read_one(&view, key.clone())).await
+}
+
+pub async fn batch_get(call: &Call, mut keys: Vec<Bytes>, moment: Moment) -> Result<Response, Failure> {
     keys.sort_unstable();
     keys.dedup();
-    let ts = call.read_ts(ts).await?;
-    respond(call, || read_batch(call, &keys, ts)).await
+    let view = View::open(call, &moment).await?;
+    respond(call, || read_batch(&view, &keys)).await
 }
 
 pub async fn scan(call: &Call, scan: Scan) -> Result<Response, Failure> {
-    let ts = call.read_ts(scan.ts).await?;
-    respond(call, || read_page(call, &scan, ts)).await
+    let view = View::open(call, &scan.moment).await?;
+    respond(call, || read_page(&view, &scan)).await
 }
 
 /// `read` also returns the size of its keys and values. If there is no memory for them, the request waits without them, and then
@@ -111,22 +153,17 @@ where
     Ok(response::json(StatusCode::OK, body))
 }
 
-async fn read_one(call: &Call, key: Bytes, ts: Ts) -> Result<(Found, usize), Failure> {
-    let entry = call.client().snapshot(ts).get_exact_entry(key).await?.map(EntryView::from);
-    let (ts, bytes) = (Digits(ts.0), entry.as_ref().map_or(0, EntryView::bytes));
+async fn read_one(view: &View<'_>, key: Bytes) -> Result<(Found, usize), Failure> {
+    let entry = view.snapshot().get_exact_entry(key).await?.map(EntryView::from);
+    let (ts, bytes) = (Digits(view.ts.0), entry.as_ref().map_or(0, EntryView::bytes));
     Ok((Found::One { ts, entry }, bytes))
 }
 
-async fn read_batch(call: &Call, keys: &[Bytes], ts: Ts) -> Result<(Found, usize), Failure> {
+async fn read_batch(view: &View<'_>, keys: &[Bytes]) -> Result<(Found, usize), Failure> {
     let (mut steps, mut asked) = (Steps::default(), 0);
     while asked < keys.len() {
         let end = keys.len().min(asked + steps.next(asked, BATCH_BYTES_MAX));
-        for exact in call
-            .client()
-            .snapshot(ts)
-            .batch_get_exact_entries(keys[asked..end].to_vec())
-            .await?
-        {
+        for exact in view.snapshot().batch_get_exact_entries(keys[asked..end].to_vec()).await? {
             steps.push(exact.into());
         }
         if steps.bytes > BATCH_BYTES_MAX {
@@ -135,16 +172,16 @@ async fn read_batch(call: &Call, keys: &[Bytes], ts: Ts) -> Result<(Found, usize
         }
         asked = end;
     }
-    let (ts, entries) = (Digits(ts.0), steps.entries);
+    let (ts, entries) = (Digits(view.ts.0), steps.entries);
     Ok((Found::Batch { ts, entries }, steps.bytes))
 }
 
-async fn read_page(call: &Call, scan: &Scan, ts: Ts) -> Result<(Found, usize), Failure> {
+async fn read_page(view: &View<'_>, scan: &Scan) -> Result<(Found, usize), Failure> {
     let (options, mut steps, mut rest) = (scan.options, Steps::default(), Some(scan.range.clone()));
     while let Some(range) = rest.take_if(|_| steps.entries.len() < options.limit && steps.bytes < PAGE_BYTES) {
         let before = steps.entries.len();
         let limit = steps.next(before, PAGE_BYTES).min(options.limit - before);
-        let snapshot = call.client().snapshot(ts);
+        let snapshot = view.snapshot();
         let mut entries = snapshot.scan_exact_entries(range.clone(), ScanOptions { limit, ..options });
         while let Some(exact) = entries.try_next().await? {
             steps.push(exact.into());
@@ -163,9 +200,12 @@ async fn read_page(call: &Call, scan: &Scan, ts: Ts) -> Result<(Found, usize), F
         limit: options.limit,
         reverse: options.reverse,
         keys_only: options.keys_only,
-        ts: Digits(ts.0),
+        moment: match view.point {
+            Some(point) => NextMoment::StaleSnapshot(stale::format(point)),
+            None => NextMoment::Ts(Digits(view.ts.0)),
+        },
     });
-    let (ts, entries) = (Digits(ts.0), steps.entries);
+    let (ts, entries) = (Digits(view.ts.0), steps.entries);
     Ok((Found::Page { ts, entries, next }, steps.bytes))
 }
 

@@ -8,12 +8,13 @@ use std::time::Duration;
 
 use base::Ts;
 use bytes::Bytes;
-use client::{Check, CommitToken, KeyRange, Mutation, ScanOptions, WatchOptions};
+use client::{Check, CommitToken, KeyRange, Mutation, RecoveryPoint, ScanOptions, WatchOptions};
 use net::limits::KEY_BYTES_MAX;
 use net::listen::MESSAGE_MAX;
 
 use crate::failure::{Code, Failure};
 use crate::json::{EXACT_MAX, Fields, ITEMS_MAX, Json};
+use crate::stale;
 
 const TIMEOUT_DEFAULT: Duration = Duration::from_secs(5);
 const TIMEOUT_MS_MAX: u64 = 60_000;
@@ -29,7 +30,7 @@ const DIGITS_MAX: usize = 19;
 pub type Parser = fn(&mut Fields) -> Result<Operation, Failure>;
 
 /// By the last segment of their path.
-pub const PARSERS: [(&str, Parser); 13] = [
+pub const PARSERS: [(&str, Parser); 14] = [
     ("get", get),
     ("batch-get", batch_get),
     ("scan", scan),
@@ -42,6 +43,7 @@ pub const PARSERS: [(&str, Parser); 13] = [
     ("turn", turn),
     ("end-turn", end_turn),
     ("timestamp", |_| Ok(Operation::Timestamp)),
+    ("stale-snapshot", |fields| span(fields).map(Operation::StaleSnapshot)),
     ("watch", watch),
 ];
 
@@ -54,8 +56,8 @@ pub struct Parameters {
 
 #[derive(Debug)]
 pub enum Operation {
-    Get { key: Bytes, ts: Option<Ts> },
-    BatchGet { keys: Vec<Bytes>, ts: Option<Ts> },
+    Get { key: Bytes, moment: Moment },
+    BatchGet { keys: Vec<Bytes>, moment: Moment },
     Scan(Scan),
     Write(Write),
     Token(Bytes),
@@ -63,6 +65,7 @@ pub enum Operation {
     Turn { key: Bytes, ticket: Option<Ts>, term: Duration },
     EndTurn { key: Bytes, ticket: Ts },
     Timestamp,
+    StaleSnapshot(KeyRange),
     Watch(KeyRange, WatchOptions),
 }
 
@@ -70,7 +73,15 @@ pub enum Operation {
 pub struct Scan {
     pub range: KeyRange,
     pub options: ScanOptions,
-    pub ts: Option<Ts>,
+    pub moment: Moment,
+}
+
+/// The snapshot that a read names.
+#[derive(Debug)]
+pub enum Moment {
+    Now,
+    At(Ts),
+    Stale(Box<RecoveryPoint>),
 }
 
 #[derive(Debug, Default)]
@@ -116,14 +127,14 @@ pub fn parse_ts(text: &str) -> Result<Ts, Failure> {
 }
 
 fn get(fields: &mut Fields) -> Result<Operation, Failure> {
-    let (key, ts) = (fields.required("key", key)?, fields.optional("ts", timestamp)?);
-    Ok(Operation::Get { key, ts })
+    let (key, moment) = (fields.required("key", key)?, moment(fields)?);
+    Ok(Operation::Get { key, moment })
 }
 
 fn batch_get(fields: &mut Fields) -> Result<Operation, Failure> {
     let keys = fields.required("keys", |keys| keys.list(key))?;
-    let ts = fields.optional("ts", timestamp)?;
-    Ok(Operation::BatchGet { keys, ts })
+    let moment = moment(fields)?;
+    Ok(Operation::BatchGet { keys, moment })
 }
 
 fn scan(fields: &mut Fields) -> Result<Operation, Failure> {
@@ -133,8 +144,8 @@ fn scan(fields: &mut Fields) -> Result<Operation, Failure> {
         reverse: flag(fields, "reverse")?,
         keys_only: flag(fields, "keys_only")?,
     };
-    let (range, ts) = (span(fields)?, fields.optional("ts", timestamp)?);
-    Ok(Operation::Scan(Scan { range, options, ts }))
+    let (range, moment) = (span(fields)?, moment(fields)?);
+    Ok(Operation::Scan(Scan { range, options, moment }))
 }
 
 fn watch(fields: &mut Fields) -> Result<Operation, Failure> {
@@ -203,6 +214,13 @@ fn span(fields: &mut Fields) -> Result<KeyRange, Failure> {
     Ok(KeyRange::from(
         bound("start")?.unwrap_or_default()..bound("end")?.unwrap_or_default(),
     ))
+}
+
+fn moment(fields: &mut Fields) -> Result<Moment, Failure> {
+    if let Some(point) = fields.optional("stale_snapshot", |json| stale::parse(&text(json)?))? {
+        return Ok(Moment::Stale(Box::new(point)));
+    }
+    Ok(fields.optional("ts", timestamp)?.map_or(Moment::Now, Moment::At))
 }
 
 fn check(fields: &mut Fields) -> Result<Check, Failure> {

@@ -76,8 +76,9 @@ async fn run(shared: &Shared, head: &Parts, upload: &mut Upload, parser: request
 async fn dispatch(shared: &Shared, head: &Parts, call: Call, operation: Operation) -> Result<Response, Failure> {
     match operation {
         Operation::Timestamp => reads::timestamp(&call).await,
-        Operation::Get { key, ts } => reads::get(&call, key, ts).await,
-        Operation::BatchGet { keys, ts } => Box::pin(reads::batch_get(&call, keys, ts)).await,
+        Operation::StaleSnapshot(keys) => Box::pin(reads::stale_snapshot(&call, keys)).await,
+        Operation::Get { key, moment } => reads::get(&call, key, moment).await,
+        Operation::BatchGet { keys, moment } => Box::pin(reads::batch_get(&call, keys, moment)).await,
         Operation::Scan(scan) => Box::pin(reads::scan(&call, scan)).await,
         Operation::Write(write) => writes::write(call, write).await,
         Operation::Token(key) => Box::pin(tokens::issue(&call, key)).await,

@@ -47,6 +47,7 @@ pub(super) async fn operate(state: &State, verb: &str, line: &Line) -> Result<Li
     let handle = state.find(line.text("on"))?;
     match handle {
         Handle::Database(db) => on_database(state, db, verb, line).await,
+        Handle::View(snapshot) if verb == "stale_time" => Ok(number(line, snapshot.stale_time_ms().unwrap_or(0))),
         Handle::View(snapshot) => read!(snapshot, verb, line),
         Handle::SharedTxn(txn) if matches!(verb, "commit" | "rollback") => end(&txn, verb, line).await,
         Handle::SharedTxn(txn) => tokio::select! {
@@ -81,6 +82,7 @@ async fn on_database(state: &State, db: Database, verb: &str, line: &Line) -> Re
             u64::MAX => Handle::Database(db),
             ts => Handle::View(db.snapshot_at(Ts(ts))),
         }),
+        "stale_snapshot" => keep(Handle::View(db.stale_snapshot(keys(line)?).await?)),
         "watch" => {
             let watch = db.watch(watched_range(line)?, watch_options(line)?).await?;
             let checkpoint = watch.checkpoint().to_string();

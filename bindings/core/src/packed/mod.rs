@@ -359,10 +359,12 @@ impl Hub {
             (op::BEGIN, Some(Handle::Txns(txns))) => txns.begin(read.text()?).boxed(),
             (op::TIMESTAMP, Some(Handle::Txns(txns))) => txns.timestamp().boxed(),
             (op::SNAPSHOT, Some(Handle::Txns(txns))) => {
-                let snap = txns.snapshot(read.u64()?, options::read_from(&read.text()?)?);
-                let number = self.keep(Handle::Snap(snap));
-                async move { Ok(Reply::Count(number)) }.boxed()
+                self.keep_numbered(Handle::Snap(txns.snapshot(read.u64()?, options::read_from(&read.text()?)?)))
             }
+            (op::STALE_SNAPSHOT, Some(Handle::Txns(txns))) => {
+                self.keep_numbered(Handle::Snap(txns.stale_snapshot(read.range()?)))
+            }
+            (op::STALE_TIME, Some(Handle::Snap(snap))) => snap.stale_time().boxed(),
             (op::GC, Some(Handle::Txns(txns))) => txns.gc(read.u64()?).boxed(),
             (op::RESOLVE_LOCKS, Some(Handle::Txns(txns))) => txns.resolve_locks(read.range()?, read.u64()?).boxed(),
             (op::START_TS, Some(Handle::Txn(txn))) => txn.start_ts().boxed(),
@@ -419,7 +421,11 @@ impl Hub {
     }
 
     fn keep_scan(&'static self, scan: Scan) -> BoxFuture<'static, Outcome> {
-        async move { Ok(Reply::Count(self.keep(Handle::Scan(scan)))) }.boxed()
+        self.keep_numbered(Handle::Scan(scan))
+    }
+
+    fn keep_numbered(&'static self, handle: Handle) -> BoxFuture<'static, Outcome> {
+        async move { Ok(Reply::Count(self.keep(handle))) }.boxed()
     }
 }
 
@@ -437,7 +443,7 @@ fn is_quick(handle: &Handle, operation: u8) -> bool {
             matches!(handle, Handle::Txn(_))
         }
         op::BEGIN | op::SCAN | op::SNAPSHOT | op::WITH_DEADLINE | op::WITH_REPLICA_READS | op::METRICS => true,
-        op::CLOSE | op::ACKNOWLEDGE | op::ABANDON | op::RUN | op::SCAN_ENTRIES => true,
+        op::CLOSE | op::ACKNOWLEDGE | op::ABANDON | op::RUN | op::SCAN_ENTRIES | op::STALE_SNAPSHOT => true,
         op::HOLD | op::RESUME | op::GUARD | op::IS_HELD | op::FAIL_WRITE | op::FAIL_IN_FLIGHT => true,
         _ => false,
     }

@@ -114,3 +114,7 @@ pub const OPEN: u8 = 54;
 pub const FAIL_WRITE: u8 = 55;
 /// No arguments, on a transaction; see [`crate::Txn::fail_in_flight`].
 pub const FAIL_IN_FLIGHT: u8 = 56;
+/// `start, end`, on a transactional client. Returns the handle of a snapshot as a number.
+pub const STALE_SNAPSHOT: u8 = 57;
+/// No arguments, on a snapshot. Returns a number, or none on a primary.
+pub const STALE_TIME: u8 = 58;

@@ -32,6 +32,8 @@ pub struct Snap(Arc<Local<LazySnapshot>>);
 struct LazySnapshot {
     client: Api,
     from: ReadFrom,
+    /// The keys of a stale snapshot.
+    stale: Option<KeyRange>,
     /// Unset until the first read if no timestamp was given. The deadline then applies separately to the timestamp and the read.
     taken: OnceLock<Snapshot>,
 }
@@ -175,14 +177,19 @@ impl Txns {
     /// latest version of each key, which is not consistent across keys.
     pub fn snapshot(&self, ts: u64, from: ReadFrom) -> Snap {
         let snapshot = self.0.get().map(|client| {
-            let taken = OnceLock::new();
-            let snapshot = LazySnapshot { client, from, taken };
+            let snapshot = LazySnapshot::new(client, from, None);
             if ts > 0 {
-                snapshot.take(Ts(ts));
+                snapshot.take(snapshot.client.snapshot(Ts(ts)));
             }
             snapshot
         });
         Snap(Local::new(snapshot))
+    }
+
+    /// Creates a snapshot whose first read gets the recovery point of `keys`; see [`TxnClient::recovery_point`].
+    pub fn stale_snapshot(&self, keys: KeyRange) -> Snap {
+        let snapshot = |client| LazySnapshot::new(client, ReadFrom::Leader, Some(keys));
+        Snap(Local::new(self.0.get().map(snapshot)))
     }
 
     /// Resolves old locks and advances the GC safe point. Returns the resulting safe point as [`Reply::Ts`].
@@ -199,19 +206,36 @@ impl Txns {
 }
 
 impl LazySnapshot {
-    /// Fixes the timestamp, unless a concurrent read already has.
-    fn take(&self, ts: Ts) -> &Snapshot {
-        self.taken.get_or_init(|| self.client.snapshot(ts).read_from(self.from))
+    fn new(client: Api, from: ReadFrom, stale: Option<KeyRange>) -> LazySnapshot {
+        let taken = OnceLock::new();
+        LazySnapshot {
+            client,
+            from,
+            stale,
+            taken,
+        }
+    }
+
+    /// Fixes the snapshot, unless a concurrent read already has.
+    fn take(&self, snapshot: Snapshot) -> &Snapshot {
+        self.taken.get_or_init(|| snapshot.read_from(self.from))
     }
 }
 
 impl Snap {
     async fn taken(&self) -> Result<&Snapshot, Failure> {
         let lazy = self.0.get()?;
-        match lazy.taken.get() {
-            Some(snapshot) => Ok(snapshot),
-            None => Ok(lazy.take(lazy.client.timestamp().await?)),
-        }
+        Ok(match (lazy.taken.get(), &lazy.stale) {
+            (Some(snapshot), _) => snapshot,
+            (None, Some(keys)) => lazy.take(Box::pin(lazy.client.recovery_point(keys.clone())).await?),
+            (None, None) => lazy.take(lazy.client.snapshot(lazy.client.timestamp().await?)),
+        })
+    }
+
+    /// Returns [`Reply::Ts`] with [`Snapshot::stale_time_ms`]. It counts as a read.
+    pub fn stale_time(&self) -> impl Future<Output = Outcome> + Send + use<> {
+        let snap = self.clone();
+        async move { Ok(Reply::Ts(snap.taken().await?.stale_time_ms())) }
     }
 
     /// Returns [`Reply::Value`].

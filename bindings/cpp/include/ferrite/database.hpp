@@ -55,6 +55,10 @@ inline std::optional<std::string> optional_string(result_ptr result) {
     return found ? std::optional(found->str()) : std::nullopt;
 }
 
+inline std::optional<time_ms> optional_time(result_ptr result) {
+    return optional_number(std::move(result)).transform([](std::uint64_t ms) { return time_ms(std::chrono::milliseconds(ms)); });
+}
+
 /// Starts a function of the C interface.
 template <class T>
 call<T> start(T (*shape)(result_ptr), auto function, auto... arguments) {
@@ -114,6 +118,9 @@ class view : public detail::reader<view, ferrite_snapshot_get, ferrite_snapshot_
                                    ferrite_snapshot_scan> {
 public:
     explicit view(ferrite_snapshot* handle) : handle_(handle) {}
+
+    /// For database::stale_snapshot(), returns when the primary had this state, or nothing on a primary. It counts as a read.
+    call<std::optional<time_ms>> stale_time() const { return start(detail::optional_time, ferrite_snapshot_stale_time); }
 
 private:
     friend reader;
@@ -230,6 +237,11 @@ public:
     /// Returns a view of the data at its first read, or at the timestamp `ts`.
     view snapshot(std::optional<std::uint64_t> ts = {}, read_from from = read_from::leader) const {
         return view(ferrite_txns_snapshot_from(handle_.get(), ts.value_or(0), static_cast<std::uint32_t>(from)));
+    }
+    /// Returns the latest view of `keys` that a standby or a fenced cluster serves at its first read, or the present on a primary.
+    /// It rejects reads of other keys.
+    view stale_snapshot(const key_range& keys) const {
+        return view(ferrite_txns_stale_snapshot(handle_.get(), bytes_view(keys.start).raw(), bytes_view(keys.end).raw()));
     }
     /// Watches a prefix or a range. Options are those of ferrite_txns_watch(), such as `snapshot` or `after=CHECKPOINT`.
     call<ferrite::watch> watch(const key_range& keys, const std::string& options = {}) const {

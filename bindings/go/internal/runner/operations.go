@@ -30,6 +30,9 @@ func operate(ctx context.Context, operation string, f fields) (string, error) {
 	case operation == "txns.connect":
 		config := ferrite.Config{Endpoints: f.list("endpoints"), Keyspace: f.options()["keyspace"]}
 		return "", connect(f["as"], config, f.options().duration("deadline"))
+	case verb == "stale_time":
+		at, err := on.(*ferrite.StaleSnapshot).StaleTime(ctx)
+		return numberText(uint64(max(at.UnixMilli(), 0)), err)
 	case noun == "txns":
 		return onClient(ctx, on.(client), verb, f)
 	case noun == "txn":
@@ -67,6 +70,8 @@ func onClient(ctx context.Context, db client, verb string, f fields) (string, er
 			snapshot = db.SnapshotAt(f.number("ts"))
 		}
 		handles.Store(f["as"], snapshot)
+	case "stale_snapshot":
+		handles.Store(f["as"], db.StaleSnapshot(f.keys()))
 	case "run":
 		return run(ctx, db, f)
 	case "apply":

@@ -7,6 +7,6 @@
 from ..results import Applied, Change, ChangeBatch, Entry
 from .database import Database, open
 from .transaction import Transaction
-from .views import Lock, Reader, Scan, Watch
+from .views import Lock, Reader, Scan, StaleReader, Watch
 
-__all__ = ["Applied", "Change", "ChangeBatch", "Database", "Entry", "Lock", "Reader", "Scan", "Transaction", "Watch", "open"]
+__all__ = ["Applied", "Change", "ChangeBatch", "Database", "Entry", "Lock", "Reader", "Scan", "StaleReader", "Transaction", "Watch", "open"]

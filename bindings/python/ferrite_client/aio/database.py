@@ -16,7 +16,7 @@ from ..results import Applied, V, decode_applied, decode_value
 from ..runs import Outcome, RunOptions
 from .coroutines import Opening, opening
 from .transaction import Transaction, run_attempts
-from .views import Lock, Reader, Watch
+from .views import Lock, Reader, StaleReader, Watch
 
 T = TypeVar("T")
 
@@ -78,6 +78,11 @@ class Database(Reader[V]):
         """Returns a view whose reads all see the moment of its first read, or the timestamp ``ts``."""
         snapshot = self._handle().snapshot(ts or 0, read_from)
         return Reader(lambda: snapshot, self._decode)
+
+    def stale_snapshot(self, prefix: Key | None = None, *, start: Key | None = None, end: Key | None = None) -> StaleReader[V]:
+        """Returns the latest view that a standby or a fenced cluster serves at its first read, or the present on a primary. It has
+        the keys that :meth:`scan` would yield, and rejects reads of others."""
+        return StaleReader(self._handle().stale_snapshot(*codec.encode_range(prefix, start, end)), self._decode)
 
     @opening
     async def watch(

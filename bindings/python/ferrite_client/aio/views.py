@@ -83,6 +83,19 @@ class Reader(Generic[V]):
         return create()
 
 
+class StaleReader(Reader[V]):
+    """The view of :meth:`Database.stale_snapshot`."""
+
+    def __init__(self, native: _native.Snapshot, decode: Callable[[bytes], V]) -> None:
+        super().__init__(lambda: native, decode)
+        self._native = native
+
+    async def stale_time(self) -> float | None:
+        """Returns when the primary had this state in seconds since the Unix epoch, or None on a primary. It counts as a read."""
+        time_ms: int | None = await Call(self._native.stale_time())
+        return None if time_ms is None else time_ms / 1000
+
+
 class Scan(Generic[V]):
     """The pairs of a range: ``async for key, value in scan``. A second loop continues where the first one stopped or timed out."""
 

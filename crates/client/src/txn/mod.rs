@@ -38,6 +38,7 @@ mod reads;
 mod resolve;
 mod run;
 mod snapshot;
+mod stale;
 mod start;
 mod transaction;
 mod turns;
@@ -63,6 +64,8 @@ pub use options::{Isolation, LockWait, TxnOptions};
 pub use outcome::Outcome;
 pub use run::{Run, RunOptions, RunStep};
 pub use snapshot::Snapshot;
+#[doc(hidden)]
+pub use stale::RecoveryPoint;
 pub use transaction::{Savepoint, Transaction};
 pub use turns::TurnReply;
 
@@ -213,10 +216,23 @@ impl TxnClient {
     /// Returns the latest snapshot of `range` that may be read here, for a reader that accepts stale data.
     ///
     /// On a [standby or a fenced cluster](crate::ErrorCode::Fenced), which rejects other reads, that is its recovery point: an
-    /// earlier state of the primary, with whole transactions. On a primary, it is the present. Read no other keys with it.
+    /// earlier state of the primary, with whole transactions. On a primary, it is the present. It rejects reads of other keys.
     pub async fn recovery_point(&self, range: impl Into<KeyRange>) -> Result<Snapshot, Error> {
-        let (ts, time) = self.core.router.recovery_point(&mut self.call(), false, range.into()).await?;
-        Ok(self.snapshot(ts).at_recovery_point(time))
+        Ok(self.snapshot_of(self.find_recovery_point(range.into()).await?))
+    }
+
+    /// For Ferrite's own tools, which pass the point to a later request.
+    #[doc(hidden)]
+    pub async fn find_recovery_point(&self, keys: KeyRange) -> Result<RecoveryPoint, Error> {
+        let (ts, time) = self.core.router.recovery_point(&mut self.call(), false, keys.clone()).await?;
+        let stale_time_ms = time.map(|time| time.0);
+        Ok(RecoveryPoint { keys, ts, stale_time_ms })
+    }
+
+    /// For Ferrite's own tools: `point` must be from [`TxnClient::find_recovery_point`].
+    #[doc(hidden)]
+    pub fn snapshot_of(&self, point: RecoveryPoint) -> Snapshot {
+        self.snapshot(point.ts).at_recovery_point(point)
     }
 
     /// Waits for the background work started so far, which releases the locks of finished transactions.

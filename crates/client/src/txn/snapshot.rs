@@ -4,15 +4,15 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use base::{Ts, WallTime};
+use base::Ts;
 use bytes::Bytes;
 use futures::stream::BoxStream;
 use parking_lot::Mutex;
 use proto::kvrpcpb::{self, KvPair, LockInfo};
 
-use super::Core;
 use super::key_error::{KeyFailure, locked, yielded};
 use super::resolve::Purpose;
+use super::{Core, RecoveryPoint};
 use crate::Error;
 use crate::call::Call;
 use crate::keys::{KeyRange, Pair};
@@ -31,8 +31,8 @@ pub struct Snapshot {
     ts: Ts,
     deadline: Duration,
     from: ReadFrom,
-    /// For the recovery point of a standby or a fenced cluster, when the primary had its state.
-    stale_time: Option<WallTime>,
+    /// Set for a reader of stale data. Its keys are in wire form.
+    point: Option<Arc<RecoveryPoint>>,
     /// Whether batch gets and scans ask for commit timestamps.
     needs_commit_ts: bool,
     /// The transaction whose commit these reads validate. They bypass its locks, and push no other transaction.
@@ -55,7 +55,7 @@ impl Snapshot {
             ts,
             deadline,
             from: ReadFrom::Leader,
-            stale_time: None,
+            point: None,
             needs_commit_ts: false,
             validated: None,
             history_ts: Ts(0),
@@ -79,11 +79,23 @@ impl Snapshot {
     /// For the [recovery point](super::TxnClient::recovery_point) of a standby or a fenced cluster, returns when the primary had
     /// this state, in Unix milliseconds.
     pub fn stale_time_ms(&self) -> Option<u64> {
-        self.stale_time.map(|time| time.0)
+        self.point.as_ref()?.stale_time_ms
     }
 
-    pub(super) fn at_recovery_point(self, stale_time: Option<WallTime>) -> Snapshot {
-        Snapshot { stale_time, ..self }
+    pub(super) fn at_recovery_point(self, point: RecoveryPoint) -> Snapshot {
+        let keys = self.core.router.form.wire_range(point.keys);
+        let point = Some(Arc::new(RecoveryPoint { keys, ..point }));
+        Snapshot { point, ..self }
+    }
+
+    /// Fails if this is a recovery point whose wire range does not satisfy `covers`.
+    fn check_keys(&self, covers: impl FnOnce(&KeyRange) -> bool) -> Result<(), Error> {
+        if self.point.as_ref().is_none_or(|point| covers(&point.keys)) {
+            return Ok(());
+        }
+        let message =
+            "a stale snapshot reads only the keys that it was created for: create one for all keys that you read".into();
+        Err(Error::Refused { message })
     }
 
     /// Returns the value of `key`, or `None` if it does not exist.
@@ -95,6 +107,7 @@ impl Snapshot {
     }
 
     pub(crate) async fn get_wire(&self, call: &mut Call, key: Bytes) -> Result<Option<KvPair>, Error> {
+        self.check_keys(|range| range.contains(&key))?;
         loop {
             let request = kvrpcpb::GetRequest {
                 context: Some(self.context().into()),
@@ -130,6 +143,7 @@ impl Snapshot {
     }
 
     pub(crate) async fn batch_get_wire(&self, call: &mut Call, mut keys: BTreeSet<Bytes>) -> Result<Vec<KvPair>, Error> {
+        self.check_keys(|range| keys.iter().all(|key| range.contains(key)))?;
         let mut found = Vec::new();
         while !keys.is_empty() {
             let make = |keys: &[Bytes]| kvrpcpb::BatchGetRequest {
@@ -223,7 +237,7 @@ impl Snapshot {
         kvrpcpb::Context {
             resolved_locks: self.passed.lock().iter().copied().collect(),
             ferrite_history_ts: self.history_ts.0,
-            ferrite_reads_recovery_point: self.stale_time.is_some(),
+            ferrite_reads_recovery_point: self.stale_time_ms().is_some(),
             ..self.from.context()
         }
     }
@@ -273,6 +287,7 @@ impl Pages for Snapshot {
 impl Snapshot {
     /// Reads the page at the cursor and advances the cursor.
     pub(super) async fn page_wire(&self, call: &mut Call, cursor: &mut Cursor) -> Result<Vec<KvPair>, Error> {
+        self.check_keys(|range| cursor.is_within(range))?;
         let router = &self.core.router;
         loop {
             let make = |page: Page| kvrpcpb::ScanRequest {

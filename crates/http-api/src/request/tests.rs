@@ -53,6 +53,8 @@ fn an_invalid_request_names_its_field() {
         ("get", r#"{"key": "\ud800"}"#, "key"),
         ("get", r#"{"key": {"hex": "f"}}"#, "key.hex"),
         ("get", r#"{"key": "a", "ts": 7}"#, "ts"),
+        ("get", r#"{"key": "a", "stale_snapshot": "61.62.7"}"#, "stale_snapshot"),
+        ("get", r#"{"key": "a", "stale_snapshot": "61.62.7.0", "ts": "7"}"#, "ts"),
         ("get", r#"{"key": "a", "ts": "18446744073709551615"}"#, "ts"),
         ("get", &nested, "key[0][0][0]"),
         ("put", r#"{"key": "a", "value": {"name": "ada"}}"#, "value"),

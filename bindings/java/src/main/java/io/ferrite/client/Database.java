@@ -115,6 +115,21 @@ public final class Database extends WritableView {
         return new View(client.snapshot(ts, from));
     }
 
+    /**
+     * Returns the latest view of the keys with a prefix that a standby or a fenced cluster serves at its first read, or the present
+     * on a primary. It rejects reads of other keys.
+     */
+    public StaleView staleSnapshot(Object prefix) throws FerriteException {
+        ScanOptions keys = ScanOptions.prefix(prefix);
+        return staleSnapshot(keys.start(), keys.end());
+    }
+
+    /** Like {@link #staleSnapshot(Object)}, for the keys from {@code start} inclusive to {@code end} exclusive (null: no bound). */
+    public StaleView staleSnapshot(Object start, Object end) throws FerriteException {
+        ScanOptions keys = ScanOptions.range(start, end);
+        return new StaleView(new Snapshot(held.run(Op.STALE_SNAPSHOT, Args.begin().range(keys.start(), keys.end()), Shape.NUMBER)));
+    }
+
     /** Watches keys for changes. */
     public Watch watch(WatchOptions options) throws FerriteException {
         return client.watch(options);

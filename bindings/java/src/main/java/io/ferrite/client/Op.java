@@ -57,6 +57,8 @@ final class Op {
     static final int OPEN = 54;
     static final int FAIL_WRITE = 55;
     static final int FAIL_IN_FLIGHT = 56;
+    static final int STALE_SNAPSHOT = 57;
+    static final int STALE_TIME = 58;
 
     private Op() {}
 }

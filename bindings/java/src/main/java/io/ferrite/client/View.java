@@ -15,7 +15,7 @@ import java.util.function.Function;
  * IllegalArgumentException. Cancelling a future cancels its request. An interrupt cancels a blocking call with
  * {@link Kind#CANCELLED}, and the thread stays interrupted.
  */
-public sealed class View implements AutoCloseable permits WritableView {
+public sealed class View implements AutoCloseable permits StaleView, WritableView {
     private static final Function<Object, String> TEXT = Shape.VALUE.andThen(Codec::text);
 
     final Held held;

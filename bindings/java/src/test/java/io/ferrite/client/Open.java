@@ -42,6 +42,7 @@ public record Open(String verb, Map<String, String> line) {
             case "get" -> ((View) on).getAsync(key("key"));
             case "get_entry" -> ((View) on).getEntryAsync(key("key")).thenApply(Conformance::entryText);
             case "expiry" -> ((View) on).getEntryAsync(key("key")).thenApply(entry -> Conformance.millis(entry.expiresAt()));
+            case "stale_time" -> ((StaleView) on).staleTimeAsync().thenApply(Conformance::millis);
             case "batch_get" -> getMany((View) on);
             case "scan" -> blocking(() -> ((View) on).scan(scanOptions()).toList());
             case "put" -> put((WritableView) on, key("key"), bytes(line.get("value")));
@@ -56,6 +57,7 @@ public record Open(String verb, Map<String, String> line) {
             case "with_deadline" -> keep(db.withDeadline(Duration.ofMillis(number("deadline_ms"))));
             case "begin" -> keep(db.begin(txnOptions()));
             case "snapshot" -> keep(number("ts") == TxnClient.LATEST ? db : db.snapshot(number("ts")));
+            case "stale_snapshot" -> keep(db.staleSnapshot(key("prefix")));
             case "timestamp" -> db.timestampAsync();
             case "run" -> blocking(() -> increment(db, key("key")));
             case "apply" -> {

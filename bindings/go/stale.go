@@ -1,0 +1,78 @@
+package ferrite
+
+import (
+	"context"
+	"iter"
+	"sync/atomic"
+	"time"
+)
+
+// A StaleSnapshot reads the recovery point of a standby or a fenced cluster. It is safe for concurrent use, and needs no closing.
+type StaleSnapshot struct {
+	db   *DB
+	keys span
+	// point is nil until the first read.
+	point atomic.Pointer[recoveryPoint]
+}
+
+type recoveryPoint struct {
+	Snapshot string `json:"stale_snapshot"`
+	TimeMs   int64  `json:"stale_time_ms"`
+}
+
+// StaleSnapshot returns the latest view of keys that a standby or a fenced cluster serves at its first read, or the present on a
+// primary. It rejects reads of other keys.
+func (db *DB) StaleSnapshot(keys Range) *StaleSnapshot {
+	return &StaleSnapshot{db: db, keys: keys.span()}
+}
+
+// StaleTime returns when the primary had this state, or the zero time on a primary. It counts as a read.
+func (s *StaleSnapshot) StaleTime(ctx context.Context) (time.Time, error) {
+	point, err := s.recoveryPoint(ctx)
+	if err != nil || point.TimeMs == 0 {
+		return time.Time{}, err
+	}
+	return time.UnixMilli(point.TimeMs), nil
+}
+
+// Get implements [Reader].
+func (s *StaleSnapshot) Get(ctx context.Context, key []byte) ([]byte, error) {
+	entry, err := s.GetEntry(ctx, key)
+	return entry.Value, err
+}
+
+// GetEntry implements [Reader].
+func (s *StaleSnapshot) GetEntry(ctx context.Context, key []byte) (Entry, error) {
+	return onlyEntry(s.BatchGet(ctx, key))
+}
+
+// BatchGet implements [Reader].
+func (s *StaleSnapshot) BatchGet(ctx context.Context, keys ...[]byte) ([]Entry, error) {
+	return readFunc(s.read).batchGet(ctx, keys)
+}
+
+// Scan implements [Reader].
+func (s *StaleSnapshot) Scan(ctx context.Context, keys Range, options ...ScanOption) iter.Seq2[Entry, error] {
+	return readFunc(s.read).scan(ctx, keys, newScanOptions(options))
+}
+
+func (s *StaleSnapshot) read(ctx context.Context, route string, request readRequest) (readResponse, error) {
+	var response readResponse
+	point, err := s.recoveryPoint(ctx)
+	if err == nil {
+		request.StaleSnapshot = point.Snapshot
+		err = s.db.read(ctx, route, request, &response)
+	}
+	return response, err
+}
+
+func (s *StaleSnapshot) recoveryPoint(ctx context.Context) (*recoveryPoint, error) {
+	if s.point.Load() == nil {
+		var point recoveryPoint
+		if err := s.db.read(ctx, "stale-snapshot", s.keys, &point); err != nil {
+			return nil, err
+		}
+		s.point.CompareAndSwap(nil, &point)
+	}
+	return s.point.Load(), nil
+}
