@@ -19,6 +19,7 @@
 
 pub mod changes;
 pub mod clock;
+pub mod etcd;
 mod files;
 pub mod gaps;
 mod holes;

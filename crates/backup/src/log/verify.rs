@@ -62,6 +62,7 @@ pub async fn verify_after(mut log: Log, ts: Ts, verifier: &impl Verifier, report
             progress.advance(1, 0, report);
         }
     }
+    summary.errors.extend(log.verify_etcd_keys(ts).await?);
     summary.segments = total;
     (summary.id, summary.holes) = (super::read_id(&log.directory).await?, log.holes());
     summary.clock = log.clock;

@@ -1,16 +1,9 @@
 //! The keys that clients store without a lease through etcd's API, which a backup of the whole cluster holds.
 //!
 //! A key with a lease belongs to a running process, and the keys of Ferrite and of TiDB describe one cluster, so those are left
-//! out. All others fit into PD's memory, so a backup has them in its manifest. A log has a *record* of all of them for each
-//! change:
-//!
-//! ```text
-//! log/etcd/TS.keys    an EtcdKeys with their state at TS
-//! ```
+//! out. All others fit into PD's memory, so a backup has them in its manifest. A log has a [record](backup::log::etcd) of all of
+//! them for each change.
 
-use backup::directory::Directory;
-use backup::log::{self, name};
-use backup::ownership::Branch;
 use backup::{Result, stored};
 use base::Ts;
 use bytes::Bytes;
@@ -35,9 +28,6 @@ const OWN_PREFIXES: [&str; 8] = [
 ];
 /// How often a read tries to take its timestamp between two writes.
 const READS_MAX: usize = 16;
-const RECORDS: &str = "etcd";
-const STATEMENT_PREFIX: &str = "etcd_";
-const RECORD_SUFFIX: &str = ".keys";
 
 /// The clients' keys at a timestamp.
 pub struct State {
@@ -47,13 +37,6 @@ pub struct State {
     pub revision: i64,
     /// False if the keys have changed without a pause. They are then from just before the timestamp.
     pub is_exact: bool,
-}
-
-/// A file with the state of the clients' keys.
-pub struct Record {
-    pub name: String,
-    pub branch: Branch,
-    pub ts: Ts,
 }
 
 /// Takes a timestamp, and reads the keys as they were then. Revisions have no timestamps, so it reads before and after.
@@ -101,51 +84,4 @@ pub async fn read_all(cluster: &Connections) -> Result<(Vec<KeyValue>, i64)> {
 
 pub fn is_backed_up(pair: &KeyValue) -> bool {
     pair.lease == 0 && !OWN_PREFIXES.iter().any(|prefix| pair.key.starts_with(prefix.as_bytes()))
-}
-
-impl Record {
-    pub fn new(branch: Branch, ts: Ts) -> Record {
-        let name = branch.prefix("") + &name::prefix(ts) + RECORD_SUFFIX;
-        Record { name, branch, ts }
-    }
-
-    /// Returns where the log in `parent` has its records.
-    pub fn directory(parent: &Directory) -> Result<Directory> {
-        parent.join(&format!("{}/{RECORDS}", log::DIRECTORY))
-    }
-
-    pub async fn list(directory: &Directory) -> Result<Vec<Record>> {
-        let names = directory.names().await?.files;
-        Ok(names.iter().filter_map(|name| Record::parse(name)).collect())
-    }
-
-    /// Returns the records that the log in `parent` [has stated](log::stated), whether or not they exist.
-    pub async fn stated(parent: &Directory) -> Result<Vec<Record>> {
-        let names = parent.join(log::stated::DIRECTORY)?.names_after("").await?;
-        let parse = |name: &String| Record::parse(name.strip_prefix(STATEMENT_PREFIX)?);
-        Ok(names.iter().filter_map(parse).collect())
-    }
-
-    /// The name of its statement.
-    pub fn statement(&self) -> String {
-        format!("{STATEMENT_PREFIX}{}", self.name)
-    }
-
-    fn parse(name: &str) -> Option<Record> {
-        let ts = name.strip_suffix(RECORD_SUFFIX)?.rsplit('-').next()?.parse().ok()?;
-        Some(Record::new(Branch::of_segment(name), Ts(ts))).filter(|record| record.name == name)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_name_of_a_record_has_its_branch_and_timestamp() {
-        let parsed = |name| Record::parse(name).map(|record| (record.branch.0, record.ts.0));
-        assert_eq!(parsed("00000000000000000007.keys"), Some((0, 7)));
-        assert_eq!(parsed("00000000000000ab-00000000000000000007.keys"), Some((0xab, 7)));
-        assert_eq!(["7.keys", "00000000000000000007.keys#1", "x.keys"].map(parsed), [None; 3]);
-    }
 }

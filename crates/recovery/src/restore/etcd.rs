@@ -4,17 +4,15 @@
 
 use std::collections::BTreeMap;
 
-use backup::directory::Directory;
-use backup::log::Log;
-use backup::{Error, Location, Result};
-use base::{ByteSize, Ts};
+use backup::{Error, Result};
+use base::ByteSize;
 use pd::etcd::{ORDINARY_BYTES_MAX, OVERHEAD};
 use proto::etcdserverpb::request_op::Request as Op;
 use proto::etcdserverpb::{DeleteRangeRequest, PutRequest};
 use proto::ferrite_backup::{EtcdKeys, EtcdPair};
 use proto::mvccpb::KeyValue;
 
-use crate::metadata::etcd::{self, Record};
+use crate::metadata::etcd;
 use crate::{Cluster, lease};
 
 /// These keep a transaction within PD's limits. A larger pair has one of its own, as it had when it was written.
@@ -38,19 +36,6 @@ enum Write {
     Delete,
     Shrink,
     Grow,
-}
-
-/// Returns the keys that the log in `directory` has recorded for `ts`, unless its base at `base_ts` has later ones. Fails if
-/// the log has lost that record.
-pub async fn of_log(directory: &Location, log: &Log, base_ts: Ts, ts: Ts) -> Result<Option<EtcdKeys>> {
-    let parent = Directory::open(directory.clone())?;
-    let (directory, mut records) = (Record::directory(&parent)?, Record::stated(&parent).await?);
-    records.extend(Record::list(&directory).await?);
-    records.retain(|record| base_ts < record.ts && record.ts <= ts && log.ownership.has(record.branch, record.ts));
-    match records.iter().max_by_key(|record| record.ts) {
-        Some(record) => Ok(Some(directory.read_message(&record.name).await?.0)),
-        None => Ok(None),
-    }
 }
 
 impl Changes {

@@ -12,7 +12,6 @@ use proto::ferrite_backup::{DataFile, EtcdKeys, Family, Manifest, Mark, Rewrite,
 use proto::ferrite_tenant::Policy;
 
 use super::batches::Files;
-use super::etcd;
 use super::replay::{self, Replay};
 use super::sort::Chunk;
 use crate::Cluster;
@@ -112,7 +111,7 @@ impl Source {
         };
         if let Some(continuation) = point.replay {
             if selection.is_everything() {
-                let logged = etcd::of_log(&point.directory, &continuation.log, Ts(header.snapshot_ts), point.ts).await?;
+                let logged = continuation.log.etcd_keys(Ts(header.snapshot_ts), point.ts).await?;
                 source.etcd = logged.or(source.etcd);
             }
             replay::extend(&mut source, &header, continuation, &point.directory, point.ts).await?;

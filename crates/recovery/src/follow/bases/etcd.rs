@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use backup::Result;
 use backup::directory::Directory;
+use backup::log::etcd::Record;
 use backup::log::stated;
 use base::level::gates;
 use base::{MonoTime, runtime};
@@ -22,7 +23,7 @@ use proto::mvccpb::event::EventType;
 use super::RETRY_PAUSE;
 use crate::follow::Notice;
 use crate::follow::session::Session;
-use crate::metadata::etcd::{self, Record, State, UNBOUNDED};
+use crate::metadata::etcd::{self, State, UNBOUNDED};
 use crate::owner::Owner;
 
 /// Each record delays the next one by this long, or for as long as its size takes at [`BYTES_PER_SECOND`].
@@ -135,9 +136,7 @@ impl Writer<'_> {
             return Ok(());
         }
         self.next_trim = runtime::now() + TRIM_INTERVAL;
-        let log = self.session.destination.open().await?;
-        let starts = log.tracks.iter().map(|track| track.segments.first().map(|name| name.from));
-        let start = starts.min().flatten().unwrap_or_default();
+        let start = self.session.destination.open().await?.start_of_etcd_keys();
         let mut records = Record::list(directory).await?;
         records.retain(|record| record.ts < start);
         let statements = self.session.destination.parent.join(stated::DIRECTORY)?;

@@ -249,8 +249,10 @@ async fn a_restore_of_the_whole_cluster_brings_back_the_etcd_keys_of_its_time() 
         must_succeed(&target, &restore(&log, time, &["--yes"]));
         assert_eq!(new.pairs().await, expected, "{time}");
     }
+    run(&target, &["backup", "verify", &log], 0);
     let lost = files(format!("{log}/log/etcd"), ".keys").into_iter().filter(is_recorded);
     lost.for_each(|path| std::fs::remove_file(path).unwrap());
+    must_fail(&target, &["backup", "verify", &log], 1, ".keys");
     must_fail(&target, &restore(&log, "latest", &["--yes"]), 2, ".keys");
 }
 
