@@ -144,11 +144,8 @@ async fn forget_one(cluster: &Cluster, id: &str, keyspace: Option<u32>, yes: boo
         .chain(&jobs.running)
         .chain(&jobs.failed)
         .chain(promotions);
-    let Some(job) = candidates.find(|job| job.id == id) else {
-        eprintln!(
-            "there is no unfinished job {id}; if a later job has taken some of its keys over, `ferrite ctl job` shows its new id, \
-             and if PD has lost its record, pass --lost instead"
-        );
+    let Some(job) = candidates.find(|job| job.id == id || job.first_id() == id) else {
+        eprintln!("there is no unfinished job {id}; if PD has lost its record, pass --lost instead");
         return Ok(false);
     };
     let keys = Coverage::of(cluster.api(), &job.spans);

@@ -11,13 +11,14 @@ use base::{Ts, runtime};
 use futures::future::{join_all, select_ok};
 use net::addr::strip_scheme;
 use net::tenants::{Caller, Registry};
+use pd::role::Roles;
 use pd::{ClusterRequest, Handle, Liveness, Reply, Request, TenantRequest};
 use proto::ferrite_pd::CreateKeyspace;
 use proto::ferrite_tenant::change::Kind;
 use proto::ferrite_tenant::tenant_node_client::TenantNodeClient;
 use proto::ferrite_tenant::tenants_server::{Tenants, TenantsServer};
 use proto::ferrite_tenant::*;
-use proto::keyspacepb::KeyspaceMeta;
+use proto::keyspacepb::{KeyspaceMeta, KeyspaceState};
 use tls::Dialer;
 use tonic::{Request as Call, Response, Status};
 
@@ -93,14 +94,18 @@ pub(crate) async fn creation(handle: &Handle, command: CreateKeyspace) -> Result
 
 /// Applies an admin's change, if the role allows it. Returns the keyspace whose state or configuration it has changed.
 pub(crate) async fn change(handle: &Handle, kind: Kind) -> Result<Option<KeyspaceMeta>, pd::Error> {
-    check_role(handle, &kind).await?;
+    check_change(handle, &kind).await?;
     apply(handle, kind).await
 }
 
-async fn check_role(handle: &Handle, kind: &Kind) -> Result<(), pd::Error> {
-    roles(handle)
-        .await?
-        .check_change(kind, handle.cluster().0, &handle.status().tenants)
+/// Checks an admin's change against the roles and the jobs.
+async fn check_change(handle: &Handle, kind: &Kind) -> Result<(), pd::Error> {
+    let jobs = crate::jobs::read(handle).await?;
+    Roles::of(&jobs).check_change(kind, handle.cluster().0, &handle.status().tenants)?;
+    match kind {
+        Kind::SetState(change) if change.state() == KeyspaceState::Archived => jobs.check_removal(change.keyspace),
+        _ => Ok(()),
+    }
 }
 
 async fn apply(handle: &Handle, kind: Kind) -> Result<Option<KeyspaceMeta>, pd::Error> {
@@ -125,14 +130,14 @@ impl Tenants for TenantService {
         let mut kind = kind.ok_or_else(|| Status::invalid_argument("this version does not support that change"))?;
         let obeys_role = !request.ignores_role.unwrap_or(false);
         if obeys_role {
-            check_role(&self.handle, &kind).await.map_err(to_status)?;
+            check_change(&self.handle, &kind).await.map_err(to_status)?;
         }
         let nodes = self.nodes().await?;
         if starts_enforcement(&kind, self.handle.status().tenants.enforcement()) {
             self.check_can_enforce(&nodes).await?;
             // That takes long enough for a switchover, whose last recovery point would lack this change.
             if obeys_role {
-                check_role(&self.handle, &kind).await.map_err(to_status)?;
+                check_change(&self.handle, &kind).await.map_err(to_status)?;
             }
         }
         if let Kind::RevokeCertificates(request) = &mut kind {

@@ -14,6 +14,8 @@ use proto::ferrite_backup::Span;
 use proto::mvccpb::KeyValue;
 
 pub use self::work::{Fence, FencePhase, FlashbackPhase, Kind, Log, RestorePhase, Work};
+use crate::Error;
+use crate::role::Extent;
 
 /// Followed by the job's id. The key is attached to an etcd lease, so it disappears when the command ends or dies.
 pub const RUNNING: &str = "/ferrite/jobs/running/";
@@ -23,6 +25,7 @@ pub const UNFINISHED: &str = "/ferrite/jobs/unfinished/";
 pub const SUCCEEDED: &str = "/ferrite/jobs/succeeded/";
 /// Followed by a kind and a location. The key holds a backup that has not succeeded, or a continuous one that could not start.
 pub const FAILED: &str = "/ferrite/jobs/failed/";
+const FIRST_ID_DIGITS: usize = 16;
 
 #[derive(Clone, Debug, PartialEq)]
 pub struct Job {
@@ -87,6 +90,11 @@ impl Job {
         self.work.kind()
     }
 
+    /// Returns the id that its claims name. That gets a suffix when a later one takes some of its keys over.
+    pub fn first_id(&self) -> &str {
+        self.id.get(..FIRST_ID_DIGITS).unwrap_or(&self.id)
+    }
+
     /// Returns true if this job does the work of `schedule`.
     pub fn belongs_to(&self, schedule: &Schedule) -> bool {
         let rest = schedule.location().and_then(|location| self.subject.strip_prefix(&location));
@@ -141,6 +149,23 @@ impl Jobs {
             unfinished,
             succeeded: below(SUCCEEDED),
         }
+    }
+
+    /// Fails while a restore or a flashback holds keys of this keyspace alone. It could never finish after the keyspace's removal,
+    /// and its closed keys would stop the backups of the whole cluster.
+    pub fn check_removal(&self, keyspace: u32) -> Result<(), Error> {
+        let is_inside = |span: &Span| Extent::keyspace_around(span) == Some(keyspace);
+        let is_in_the_way = |job: &&Job| matches!(job.kind(), Kind::Restore | Kind::Flashback) && job.spans.iter().all(is_inside);
+        let Some(job) = self.running.iter().chain(&self.unfinished).find(is_in_the_way) else {
+            return Ok(());
+        };
+        let (kind, id) = (job.kind(), &job.id);
+        let way_out = match kind {
+            Kind::Restore => format!("stop it if it runs, and give it up with `ferrite ctl job remove {id} --yes`"),
+            _ => "let it finish, or repeat its command".to_owned(),
+        };
+        let reason = format!("{kind} job {id} of this keyspace has not finished: {way_out}");
+        Err(Error::Invalid { reason })
     }
 
     pub fn last_backup(&self) -> Option<&Job> {

@@ -45,6 +45,7 @@ use crate::gc_hold::{GcHold, Scope};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const ERROR_CHARS_MAX: usize = 500;
+const SUFFIX_DIGITS: usize = 8;
 /// Holds the latest forgotten job that changed data, which would otherwise leave no trace for [`is_outdated`].
 const FORGOTTEN: &str = "/ferrite/jobs/forgotten";
 
@@ -147,6 +148,11 @@ impl<'a> Lease<'a> {
 
     /// Records the job as unfinished. Call this before the first change to the data.
     pub async fn begin(&self) -> Result<()> {
+        self.begin_with_empty(&[]).await
+    }
+
+    /// Like [`Lease::begin`]. The `empty` spans have no data, so no predecessor has left anything partly written in them.
+    pub(crate) async fn begin_with_empty(&self, empty: &[Span]) -> Result<()> {
         let predecessors = self.predecessors().await?;
         let job = self.state.lock().job.clone();
         // Only a flashback can take over from one, because its regions are closed.
@@ -171,11 +177,11 @@ impl<'a> Lease<'a> {
         for earlier in predecessors {
             let (mut ops, gc_barrier) = (vec![delete(UNFINISHED, &earlier.id)], earlier.gc_barrier.clone());
             let scope = Scope::of(&earlier.spans);
-            let is_covered = |span: &Span| span::select(span, &job.spans).as_ref() == Some(span);
+            let is_covered = |span: &Span| span::is_within(span, &job.spans) || empty.contains(span);
             if !earlier.spans.iter().all(is_covered) {
                 // The rest of its keys stays partly written. The new id stops the earlier command, in case it is only paused.
                 let rest = Job {
-                    id: random_id(),
+                    id: format!("{}{}", earlier.first_id(), &random_id()[..SUFFIX_DIGITS]),
                     work: earlier.work.clone().superseded(),
                     gc_barrier: String::new(),
                     ..earlier

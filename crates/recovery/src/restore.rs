@@ -31,12 +31,13 @@ use std::cell::Cell;
 
 use backup::log::Target;
 use backup::summary::Summary;
-use backup::{Error, Location, ReadOptions, Report, Result};
+use backup::{Error, Location, Progress, ReadOptions, Report, Result, span};
 use base::clock_map::{STEP_CLOCK_MS, STEP_TS_MS};
 use base::{Ts, runtime};
 use bytes::Bytes;
 use client::Keyspace;
 use pd::jobs::{Job, Kind};
+use proto::ferrite_backup::{Family, Span};
 
 use self::access::Access;
 pub use self::plan::Plan;
@@ -196,7 +197,8 @@ impl Run<'_> {
         self.lease.check().await?;
         raise_tso(cluster, last_source_ts(cluster, &work.summary).await?.0).await?;
         self.set_checkpoint(resumed_files);
-        self.lease.begin().await?;
+        self.lease.set_progress(Progress::phase("close"));
+        self.lease.begin_with_empty(&self.empty_raw_families().await?).await?;
         let verified = self.act_and_verify(resumed_files, expected).await;
         let verified_pairs = verified.map_err(|error| match error {
             Error::Mismatch { .. } => {
@@ -213,6 +215,23 @@ impl Run<'_> {
             verified_pairs: Some(verified_pairs),
             warnings: Vec::new(),
         })
+    }
+
+    /// A log has only the default family of raw keys, so its restore does not replace the others of an unfinished restore. Returns
+    /// those of them that have no data, which is the rule.
+    async fn empty_raw_families(&self) -> Result<Vec<Span>> {
+        let (own, mut empty) = (&self.work.spans, Vec::new());
+        for span in self.lease.predecessors().await?.into_iter().flat_map(|job| job.spans) {
+            let as_default = span::new_span(Family::RawDefault, span.start.clone(), span.end.clone());
+            if span.family() != Family::Txn
+                && span::is_within(&as_default, own)
+                && !span::is_within(&span, own)
+                && plan::count_regions_with_data(self.cluster, std::slice::from_ref(&span)).await? == 0
+            {
+                empty.push(span);
+            }
+        }
+        Ok(empty)
     }
 
     /// Returns the number of compared pairs. After a failure, the range stays closed.

@@ -94,7 +94,10 @@ impl Default for WatchOptions {
 pub enum WatchError {
     /// GC has removed changes after the checkpoint, or the checkpoint is from before the range could be watched. A restore, a
     /// recovery or a promotion after the checkpoint has the same effect. The client logs the cause as a warning.
-    #[error("checkpoint {checkpoint} is too old, because changes are kept only from {oldest}: start again with a snapshot")]
+    #[error(
+        "checkpoint {checkpoint} is too old, because GC, a restore or another break in history has removed the changes before \
+         {oldest}: start again with a snapshot"
+    )]
     CheckpointTooOld { checkpoint: Ts, oldest: Ts },
     /// A deletion of a transactional range removed versions that the watch may not have received. See
     /// [`WatchOptions::skip_erased`].

@@ -59,7 +59,8 @@ impl Closure {
 
 impl fmt::Display for Closure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        const ELSEWHERE: &str = "use the primary, which `ferrite ctl status` names, or ask for a stale read";
+        const PRIMARY: &str = "use the primary, which `ferrite ctl status` names";
+        const STALE: &str = "only transactional keys also allow a stale read";
         let job = &self.job;
         match self.holder {
             Holder::Restore if job.is_empty() => f.write_str(
@@ -71,9 +72,12 @@ impl fmt::Display for Closure {
                 "the keys are closed until restore job {job} has finished; if `ferrite ctl job` shows that it has stopped, repeat \
                  its command, or open the keys as they are with `ferrite ctl job remove {job} --yes`"
             ),
-            Holder::Standby => write!(f, "the keys belong to a standby (job {job}); {ELSEWHERE}"),
-            Holder::Switchover => write!(f, "a switchover has fenced the keys (job {job}); {ELSEWHERE}"),
-            Holder::Fence => write!(f, "the keys belong to a standby or to a fenced cluster; {ELSEWHERE}"),
+            Holder::Standby => write!(f, "the keys belong to a standby (job {job}); {PRIMARY}; {STALE}"),
+            Holder::Switchover => write!(
+                f,
+                "a switchover has fenced the keys (job {job}); {PRIMARY}, or ask for a stale read"
+            ),
+            Holder::Fence => write!(f, "the keys belong to a standby or to a fenced cluster; {PRIMARY}; {STALE}"),
         }
     }
 }

@@ -245,7 +245,7 @@ fn check_space(reachable: &BTreeMap<u64, Limits>, required: u64) -> Result<()> {
     )))
 }
 
-async fn count_regions_with_data(cluster: &Cluster, spans: &[Span]) -> Result<u64> {
+pub(super) async fn count_regions_with_data(cluster: &Cluster, spans: &[Span]) -> Result<u64> {
     let regions = Mutex::new(BTreeSet::new());
     let probed = cluster.for_each_region(spans, async |route| {
         let probe = async |channel| BackupStoreClient::new(channel).probe(cluster.region_span(route)).await;

@@ -1,8 +1,10 @@
 //! The keyspace as the unit of recovery. `chaos::recovery` combines these cases with grants and kills.
 
 use client::{KeyRange, Mutation};
-use recovery::Selection;
+use pd::jobs::{Job, Work};
 use recovery::breaks::Holder;
+use recovery::lease::{self, Lease};
+use recovery::{Connections, Selection};
 
 use super::follower::*;
 use super::restore_checks::close_as;
@@ -337,4 +339,31 @@ async fn a_disabled_keyspace_is_restored_as_disabled() {
         .await
         .must_both_be(&[("key", "kept")])
         .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn a_keyspace_is_removed_only_after_its_unfinished_restore_is_given_up() {
+    let (cluster, backups) = (Cluster::one_short(&["--api-version", "v2"]), Backups::new());
+    ctl(&cluster, "keyspace create trial", 0);
+    let trial = Clients::of_keyspace(&cluster, "trial").await;
+    trial.put_both("a/1", "old").await;
+    ctl(&cluster, &format!("backup create --to {}", backups.at("before")), 0);
+    let connections = Connections::new(trial.txn.pd());
+    let spans = backup::span::of_keyspace(trial.txn.pd().keyspace_id("trial").await.unwrap());
+    let job = Job::new(Work::restore(Ts(1)), String::new(), spans.to_vec());
+    let interrupted = Lease::hold(&connections, job, async |lease| {
+        lease.begin().await?;
+        close_as(Holder::Restore, &cluster, &spans).await;
+        Err::<(), _>(backup::Error::LeaseLost)
+    });
+    interrupted.await.unwrap_err();
+    let id = lease::list(&connections).await.unwrap().unfinished.remove(0).id;
+    let narrower = format!("restore --from {} --keyspace trial --prefix a/ --yes", backups.at("before"));
+    ctl(&cluster, &narrower, 0);
+
+    ctl(&cluster, "keyspace disable trial", 0);
+    must_say(&cluster, "keyspace remove trial --yes", 2, &format!("job remove {id}"));
+    ctl(&cluster, &format!("job remove {id} --yes"), 0);
+    ctl(&cluster, "keyspace remove trial --yes", 0);
+    ctl(&cluster, &format!("backup create --to {}", backups.at("after")), 0);
 }
