@@ -106,15 +106,14 @@ impl Guarantee {
             | Guarantee::SourceTime => Some(gates::CLOSED_RANGES),
             Guarantee::Timeline => Some(gates::TIMELINE),
             Guarantee::Leases => Some(gates::SPARED_LEASES),
-            Guarantee::RawSnapshot | Guarantee::EtcdKeys => Some(gates::WHOLE_BACKUPS),
+            Guarantee::RawSnapshot | Guarantee::EtcdKeys | Guarantee::TenantRestore => Some(gates::WHOLE_BACKUPS),
             Guarantee::LogReach => Some(gates::LOG_REACH),
             Guarantee::Settled
             | Guarantee::AllKeyspaces
             | Guarantee::LatestBackup
             | Guarantee::Catalog
             | Guarantee::Prune
-            | Guarantee::Refusal
-            | Guarantee::TenantRestore => None,
+            | Guarantee::Refusal => None,
         }
     }
 }

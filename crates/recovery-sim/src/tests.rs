@@ -82,6 +82,9 @@ const FINDS: &[(u64, &str)] = &[
     (220, "switch-over:pick=3:abandon@228,give-up"),
     (388, "switch-over:pick=5:abandon@400,fail-over:pick=5"),
     (0, "switch-over,wait:pick=2,follow"),
+    (266_273, "standby,switch-over:on=1:pause@116,switch-over:on=1"),
+    (540_652, "follow,backup,restore-latest:pick=3:abandon@338,lose-file:keys=b"),
+    (2_002_395, "schedule:pick=1,stray:on=3:pick=6:keys=b,lose-file:on=1:pick=2"),
 ];
 
 /// Each guarantee with the sequences that violate it in release 0.6.0, and their seeds. That release reaches the moment of an

@@ -2,7 +2,7 @@
 
 use base::{Ts, WallTime};
 
-use super::{Catalog, children};
+use super::{Catalog, candidates};
 use crate::directory::Directory;
 use crate::log::{self, stated};
 use crate::summary::{MANIFEST, STARTED};
@@ -34,7 +34,7 @@ impl Catalog {
         self.find_lost_log().await?;
         self.losses.backups.clear();
         let log = self.location().join(log::DIRECTORY);
-        for directory in children(&self.directory).await? {
+        for directory in candidates(&self.directory).await? {
             if directory.location != log && self.backups.iter().all(|entry| entry.location != directory.location) {
                 let written = last_write_without_manifest(&directory).await?;
                 self.losses.backups.extend(written.map(|time| (directory.location, time)));

@@ -69,7 +69,16 @@ impl World {
             };
             Ok(switchover.run().await?)
         };
-        let exit = self.execute(pair.target, command).await?;
+        let exit = loop {
+            let exit = self.attempt(pair.target, command.clone()).await?;
+            if !self.prepare_repetition(&exit).await? {
+                break exit;
+            }
+            // A step within this one may have stopped the follower, which the error tells the operator to check.
+            if is_due {
+                self.supervise_standby().await?;
+            }
+        };
         let Some(switched) = self.judge(exit, true)?.filter(|_| !self.turn.is_overtaken) else {
             return Ok(());
         };

@@ -42,6 +42,8 @@ pub struct Restore {
     pub is_trial: bool,
     /// `path` is a copy of the directory, which may lack files.
     pub is_copy: bool,
+    /// For a copy, the clusters whose data the directory had when the copy began. Another one may take the original over later.
+    heirs: Vec<usize>,
     /// The only zone that a trial selects.
     zone: &'static str,
 }
@@ -155,6 +157,7 @@ impl World {
             is_after_switchover: Rc::default(),
             is_trial,
             is_copy: false,
+            heirs: Vec::new(),
             zone: step.keys,
         };
         // Instead of repeating an abandoned restore, the operator may restore something else over it.
@@ -184,6 +187,7 @@ impl World {
             is_after_switchover: Rc::default(),
             is_trial: false,
             is_copy: true,
+            heirs: self.heirs(dir),
             zone: "",
         }
     }
@@ -308,7 +312,11 @@ impl World {
                 "`latest` has chosen a backup of the cluster's copy"
             );
         }
-        let heirs = self.heirs(restore.dir);
+        let heirs = if restore.is_copy {
+            restore.heirs.clone()
+        } else {
+            self.heirs(restore.dir)
+        };
         ensure!(
             !heirs.is_empty(),
             "{} holds two histories: {:?}",

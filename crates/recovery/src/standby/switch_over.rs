@@ -125,8 +125,16 @@ impl Switchover<'_> {
             Box::pin(session.finish(&parts, &mut standbys)).await?;
             Box::pin(session.record_promotions()).await
         });
-        job.await.map_err(unfinished)?;
-        Box::pin(session.conclude()).await.map_err(unfinished)?;
+        let outcome = job.await;
+        // If another command has promoted the standbys, nothing is left for a repetition to do.
+        if outcome
+            .as_ref()
+            .err()
+            .is_none_or(|error| matches!(error.root(), Error::StandbyEnded))
+        {
+            Box::pin(session.conclude()).await.map_err(unfinished)?;
+        }
+        outcome.map_err(unfinished)?;
         Ok(Switched::Done(standbys))
     }
 }
@@ -263,6 +271,11 @@ impl Session<'_> {
         // A concurrent command was faster, and the follower may have stopped at its timestamp.
         if let Some(ts) = part.origin.survey().await?.final_ts(&part.id) {
             return Ok(ts);
+        }
+        // This command may have been paused while the standby was promoted, and even while the keys were switched back.
+        let is_own = |job: &Job| matches!(&job.work, Work::Fence(fence) if fence.standby_id == part.id);
+        if !predecessors.iter().any(is_own) {
+            self.wait_until(part, Ts(0)).await?;
         }
         lease.begin().await?;
         let owner = fence::new_owner(&self.source, lease).await?;
