@@ -498,7 +498,7 @@ components:
       $ref: "#/components/schemas/Timestamp"
       description: The snapshot to read. The default is a new timestamp, which no other request gets.
     StaleSnapshot:
-      description: From the operation `stale-snapshot`, instead of `ts`. A read of keys outside its range is refused.
+      description: From the operation `stale-snapshot`, instead of `ts`. A read of other keys or of another cluster is refused.
       type: string
     Token:
       description: From the operation `token`. It identifies one write for `outcome`, and must never be sent with a different one.

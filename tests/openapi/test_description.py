@@ -133,6 +133,8 @@ def test_responses_that_drawn_requests_rarely_get(server: Server) -> None:
     assert server.call("scan", server.call("scan", {"prefix": "rare/", "limit": 1})["next"])["next"] is None
     stale = {"stale_snapshot": server.call("stale-snapshot", {"prefix": "rare/"})["stale_snapshot"]}
     assert server.call("scan", server.call("scan", {"prefix": "rare/", "limit": 1, **stale})["next"])["next"] is None
+    foreign = "1." + stale["stale_snapshot"].partition(".")[2]
+    assert server.call("get", {"key": key, "stale_snapshot": foreign})["error"]["code"] == "refused"
     assert server.call("apply", {"checks": [{"key": key, "exists": False}]})["error"]["current"]["value"] == "1"
     commit = {"ts": before, "reads": [{"key": key}], "mutations": [{"op": "add", "key": key, "amount": 1}]}
     with server.post("watch", {"prefix": "rare/", "snapshot": True, "old_values": True}) as response:

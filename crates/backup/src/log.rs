@@ -244,8 +244,7 @@ impl Log {
     /// Returns the latest time up to `ts` at which the `selected` keys have no gap.
     pub async fn last_outside_gaps(&self, mut ts: Ts, selected: &[Span]) -> Result<Ts> {
         loop {
-            let mut gaps = self.gaps(ts).await?;
-            gaps.retain(|gap| gaps::prevents(gap, selected));
+            let gaps = gaps::preventing(self.gaps(ts).await?, selected);
             let outside = intervals::last_outside(ts, &Interval::of_gaps(&gaps));
             if outside == ts {
                 return Ok(ts);

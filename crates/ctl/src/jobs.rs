@@ -10,7 +10,7 @@ use pd::jobs::{Job, Kind, Work};
 use proto::ferrite_agent::{Backups, Schedule};
 use proto::ferrite_backup::Family;
 use recovery::schedules::Link;
-use recovery::{Cluster, LostJobs, Selection, forget, lease};
+use recovery::{Cluster, LostJobs, Selection, forget, give_up_flashback, lease};
 
 use super::backups::SelectionArgs;
 use super::output::{Field, Output, clock_time};
@@ -29,7 +29,7 @@ enum Action {
     List,
     /// Stop reporting an unfinished or failed job, or a promotion; exit code 1 if none has this id. Its keys stay as they are.
     ///
-    /// The keys of a restore or of a standby then accept reads and writes again.
+    /// The keys of a restore, a flashback or a standby then accept reads and writes again.
     #[command(visible_alias = "forget")]
     Remove {
         /// The id that `ferrite ctl job` shows.
@@ -170,14 +170,18 @@ async fn forget_one(cluster: &Cluster, id: &str, keyspace: Option<u32>, yes: boo
             format!("the standby of {keys} can then no longer be promoted, may keep parts of transactions, and accepts writes")
         }
         Kind::Switchover => "this cluster then no longer reports the switchover, and its source may stay fenced".to_owned(),
-        Kind::Restore => {
-            format!("the restore job may have written {keys} only in part, and clients and backups would then read that state")
+        kind @ (Kind::Restore | Kind::Flashback) => {
+            format!("the {kind} job may have written {keys} only in part, and clients and backups would then read that state")
         }
         Kind::Promotion if jobs.succeeded.contains(job) => format!("`standby follow --yes` may then overwrite {keys}"),
         kind => format!("the {kind} job may have written {keys} only in part"),
     };
     ensure!(yes, "{consequence}: pass --yes to remove the job");
-    ensure!(forget(cluster, job).await?, "job {id} is running: stop its command first");
+    let is_removed = match job.kind() {
+        Kind::Flashback => give_up_flashback(cluster, job).await?,
+        _ => forget(cluster, job).await?,
+    };
+    ensure!(is_removed, "job {id} is running: stop its command first");
     if job.kind() == Kind::Log && job.spans.iter().any(|span| span.family() != Family::Txn) {
         eprintln!(
             "raw writes to {keys} are still journaled; unless something else watches them, run `ferrite ctl feed disable` for \

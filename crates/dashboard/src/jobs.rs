@@ -101,7 +101,9 @@ impl JobsView {
                 .chain(schedule_problems(backups, now))
                 .collect(),
             role: Some(roles.of_cluster().name().to_owned()),
-            roles: roles.reasons().into_iter().map(Problem::of_role).collect(),
+            roles: (roles.reasons().into_iter().map(Problem::of_role))
+                .chain(incomplete_keyspaces(&roles))
+                .collect(),
             running,
             unfinished: jobs.unfinished.iter().filter(is_abandoned).take(JOBS_MAX).map(view).collect(),
         }
@@ -209,6 +211,16 @@ impl Job {
             ..Finding::with_message(Condition::JobRunning, format!("A {kind} job is running"))
         }
     }
+}
+
+/// Reports the keyspaces that a standby cannot serve, and that its promotion would leave closed.
+fn incomplete_keyspaces(roles: &Roles) -> Option<Problem> {
+    let standbys = roles.entries().iter().filter(|entry| entry.role == Role::Standby);
+    let ids = BTreeSet::from_iter(standbys.flat_map(|entry| &entry.state.incomplete_keyspaces));
+    let named = Vec::from_iter(ids.iter().take(JOBS_MAX).map(ToString::to_string)).join(", ");
+    let message = format!("The standby has no recovery point for keyspace {named}, because a job is writing that in the source");
+    let action = "Finish or remove that job there. See `ferrite ctl job` in the source.".to_owned();
+    (!ids.is_empty()).then(|| Problem::new(Condition::JobUnfinished, message, Some(action)))
 }
 
 /// Reports the latest failure of the commands that no schedule runs.

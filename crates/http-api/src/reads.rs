@@ -7,7 +7,7 @@ use axum::http::StatusCode;
 use axum::response::Response;
 use base::Ts;
 use bytes::Bytes;
-use client::{KeyRange, RecoveryPoint, ScanOptions, Snapshot};
+use client::{KeyRange, ScanOptions, Snapshot};
 use futures::TryStreamExt as _;
 use serde::Serialize;
 use serde_json::json;
@@ -16,7 +16,7 @@ use crate::call::{Call, by_size};
 use crate::failure::{Code, Failure};
 use crate::request::{Moment, Scan};
 use crate::response::{self, Data, Digits, EntryView};
-use crate::stale;
+use crate::stale::{self, StaleSnapshot};
 
 /// The keys and values at which a page ends.
 const PAGE_BYTES: usize = 1 << 20;
@@ -66,24 +66,28 @@ enum NextMoment {
 struct View<'a> {
     call: &'a Call,
     ts: Ts,
-    point: Option<&'a RecoveryPoint>,
+    stale: Option<&'a StaleSnapshot>,
 }
 
 impl<'a> View<'a> {
     async fn open(call: &'a Call, moment: &'a Moment) -> Result<View<'a>, Failure> {
-        let (named, point) = match moment {
+        let (named, stale) = match moment {
             Moment::Now => (None, None),
             Moment::At(ts) => (Some(*ts), None),
-            Moment::Stale(point) => (Some(point.ts), Some(&**point)),
+            Moment::Stale(stale) if stale.cluster_id != call.client().pd().cluster_id() => {
+                let message = format!("it is a snapshot of cluster {}: get one from this cluster", stale.cluster_id);
+                return Err(Failure::new(Code::Refused, message).in_field("stale_snapshot"));
+            }
+            Moment::Stale(stale) => (Some(stale.point.ts), Some(&**stale)),
         };
         let ts = call.read_ts(named).await?;
-        Ok(View { call, ts, point })
+        Ok(View { call, ts, stale })
     }
 
     /// Its deadline is the time that is left.
     fn snapshot(&self) -> Snapshot {
-        match self.point {
-            Some(point) => self.call.client().snapshot_of(point.clone()),
+        match self.stale {
+            Some(stale) => self.call.client().snapshot_of(stale.point.clone()),
             None => self.call.client().snapshot(self.ts),
         }
     }
@@ -114,8 +118,11 @@ pub async fn timestamp(call: &Call) -> Result<Response, Failure> {
 }
 
 pub async fn stale_snapshot(call: &Call, keys: KeyRange) -> Result<Response, Failure> {
-    let point = call.client().find_recovery_point(keys).await?;
-    let body = json!({ "stale_snapshot": stale::format(&point), "stale_time_ms": point.stale_time_ms });
+    let stale = StaleSnapshot {
+        cluster_id: call.client().pd().cluster_id(),
+        point: call.client().find_recovery_point(keys).await?,
+    };
+    let body = json!({ "stale_snapshot": stale::format(&stale), "stale_time_ms": stale.point.stale_time_ms });
     Ok(response::small(&body))
 }
 
@@ -200,8 +207,8 @@ async fn read_page(view: &View<'_>, scan: &Scan) -> Result<(Found, usize), Failu
         limit: options.limit,
         reverse: options.reverse,
         keys_only: options.keys_only,
-        moment: match view.point {
-            Some(point) => NextMoment::StaleSnapshot(stale::format(point)),
+        moment: match view.stale {
+            Some(stale) => NextMoment::StaleSnapshot(stale::format(stale)),
             None => NextMoment::Ts(Digits(view.ts.0)),
         },
     });

@@ -8,13 +8,13 @@ use std::time::Duration;
 
 use base::Ts;
 use bytes::Bytes;
-use client::{Check, CommitToken, KeyRange, Mutation, RecoveryPoint, ScanOptions, WatchOptions};
+use client::{Check, CommitToken, KeyRange, Mutation, ScanOptions, WatchOptions};
 use net::limits::KEY_BYTES_MAX;
 use net::listen::MESSAGE_MAX;
 
 use crate::failure::{Code, Failure};
 use crate::json::{EXACT_MAX, Fields, ITEMS_MAX, Json};
-use crate::stale;
+use crate::stale::{self, StaleSnapshot};
 
 const TIMEOUT_DEFAULT: Duration = Duration::from_secs(5);
 const TIMEOUT_MS_MAX: u64 = 60_000;
@@ -81,7 +81,7 @@ pub struct Scan {
 pub enum Moment {
     Now,
     At(Ts),
-    Stale(Box<RecoveryPoint>),
+    Stale(Box<StaleSnapshot>),
 }
 
 #[derive(Debug, Default)]

@@ -128,7 +128,9 @@ impl Jobs {
             let pairs = pairs.iter().filter(|pair| pair.key.starts_with(prefix.as_bytes()));
             pairs.filter_map(|pair| Job::decode(&pair.value)).collect()
         };
-        let (running, mut unfinished) = (below(RUNNING), below(UNFINISHED));
+        let (mut running, mut unfinished) = (below(RUNNING), below(UNFINISHED));
+        // A command can be killed between recording its success and revoking its lease.
+        running.retain(|job| job.ended_ms == 0 || !job.error.is_empty() || job.kind().is_lasting());
         let mut starting = Vec::from_iter(running.iter().map(|job| job.id.clone()));
         starting.retain(|id| unfinished.iter().all(|job| job.id != *id));
         unfinished.retain(|job| running.iter().all(|other| other.id != job.id));

@@ -83,6 +83,11 @@ const FINDS: &[(u64, &str)] = &[
     (388, "switch-over:pick=5:abandon@400,fail-over:pick=5"),
     (0, "switch-over,wait:pick=2,follow"),
     (266_273, "standby,switch-over:on=1:pause@116,switch-over:on=1"),
+    (304_465, "backup,restore:pick=2:keys=b:abandon@246,restore"),
+    (
+        722_836,
+        "follow,standby,restore-latest:pick=3:keys=a:abandon@484,restart:on=1:pick=2",
+    ),
     (540_652, "follow,backup,restore-latest:pick=3:abandon@338,lose-file:keys=b"),
     (2_002_395, "schedule:pick=1,stray:on=3:pick=6:keys=b,lose-file:on=1:pick=2"),
 ];

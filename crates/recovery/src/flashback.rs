@@ -123,6 +123,33 @@ pub async fn cancel_flashback(cluster: &Cluster, selection: &Selection, report: 
     Lease::hold(cluster, target.job("--cancel".to_owned()), cancel).await
 }
 
+/// Reopens the regions of an unfinished flashback as they are, and deletes its record. Returns false if it is running.
+pub async fn give_up_flashback(cluster: &Cluster, job: &Job) -> Result<bool> {
+    let (Some(start_ts), [span]) = (phase_of(job).start_ts(), &job.spans[..]) else {
+        return lease::forget(cluster, job).await;
+    };
+    if lease::list(cluster).await?.running.iter().any(|other| other.id == job.id) {
+        return Ok(false);
+    }
+    let target = Target {
+        cluster,
+        coverage: Coverage::of(cluster.api, &job.spans),
+        span: span.clone(),
+    };
+    let give_up = async |lease: &Lease<'_>| {
+        // Another command may have finished it, or taken it over.
+        let earlier = lease.predecessors().await?;
+        if earlier.iter().all(|other| other.id != job.id) {
+            return Err(Error::LeaseLost);
+        }
+        lease.advance(job.work.clone());
+        lease.begin().await?;
+        target.regions(&|_| {}).reopen(lease, Some(start_ts)).await?;
+        target.barrier(start_ts).release().await.map(|()| true)
+    };
+    Lease::hold(cluster, target.job("--cancel".to_owned()), give_up).await
+}
+
 impl<'a> Target<'a> {
     async fn select(cluster: &'a Cluster, selection: &Selection) -> Result<Target<'a>> {
         if cluster.api == ApiVersion::V2 && selection.keyspace.is_none() {

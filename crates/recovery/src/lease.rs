@@ -163,7 +163,7 @@ impl<'a> Lease<'a> {
         {
             let reason = format!(
                 "flashback job {id} on the same keys is unfinished; repeat its command, or give it up with `ferrite ctl job \
-                 remove {id} --yes` and then `ferrite ctl flashback --cancel --yes` on its keys"
+                 remove {id} --yes`"
             );
             return Err(Error::Unfinished(reason));
         }

@@ -50,7 +50,7 @@ use backup::remote::history;
 pub use backup::remote::{Connections, breaks};
 pub use cluster::Cluster;
 pub use create::{CreateOptions, create};
-pub use flashback::{FlashbackOutcome, FlashbackPlan, cancel_flashback, flashback, plan_flashback};
+pub use flashback::{FlashbackOutcome, FlashbackPlan, cancel_flashback, flashback, give_up_flashback, plan_flashback};
 pub use follow::{Feeds, FollowOptions, Follower, Notice, Stopped};
 pub use forget::{LostJobs, forget};
 pub use kind::Kind;

@@ -9,7 +9,7 @@ use proto::keyspacepb::KeyspaceMeta;
 use super::Catalog;
 use crate::log::{Hole, Interval, clock, gaps, intervals, track_name};
 use crate::stored::{Entry, is_removed};
-use crate::{Coverage, Result, policy};
+use crate::{Coverage, Result, policy, span};
 
 /// What a log and its bases can restore.
 pub struct Windows {
@@ -99,11 +99,15 @@ impl Catalog {
 impl Windows {
     /// Returns the times at which one keyspace, or else all keys, can be restored, in ascending order.
     pub fn restorable(&self, keyspace: Option<u32>) -> Vec<Interval> {
-        let mut gaps = self.recorded.clone();
-        gaps.retain(|gap| match keyspace {
-            Some(id) => policy::has_keyspace(gap.span.as_slice(), id),
-            None => gaps::prevents(gap, &self.followed),
-        });
+        let mut selected = self.followed.clone();
+        if let Some(id) = keyspace {
+            selected = Vec::from_iter(
+                span::of_keyspace(id)
+                    .iter()
+                    .filter_map(|all| span::select(all, &self.followed)),
+            );
+        }
+        let gaps = gaps::preventing(self.recorded.clone(), &selected);
         let mut life = Interval {
             from: Ts(0),
             to: Ts::MAX,

@@ -1,6 +1,6 @@
 //! What gaps prevent, and how the operator sees them. The log has one for each region and segment that an event has covered.
 
-use proto::ferrite_backup::{Gap, Span};
+use proto::ferrite_backup::{Family, Gap, Span};
 
 use super::Interval;
 use crate::{migrate, span};
@@ -8,14 +8,28 @@ use crate::{migrate, span};
 /// The cause of the gap of fenced keys. The log has their last state, but their writes go to another cluster.
 pub const SWITCHOVER: &str = "a switchover";
 
-/// Returns true if a restore of the `selected` keys must avoid the times of `gap`.
+/// Returns the times that a restore of the `selected` keys must avoid.
 ///
-/// Fenced keys are whole, and may stay so forever. They must not hold back the other keys of their cluster.
-pub fn prevents(gap: &Gap, selected: &[Span]) -> bool {
-    match &gap.span {
+/// Fenced keys are whole, and may stay so forever. They must not hold back the other keys of their cluster. Nor may the kind of
+/// keys that a switchover has fenced first hide the last writes of the other kind.
+pub fn preventing(mut gaps: Vec<Gap>, selected: &[Span]) -> Vec<Gap> {
+    gaps.retain(|gap| match &gap.span {
         Some(keys) if gap.cause == SWITCHOVER => span::has_all(keys, selected),
         keys => span::overlap(keys.as_slice(), selected),
+    });
+    let is_txn = |gap: &Gap| gap.span.as_ref().is_some_and(|span| span.family() == Family::Txn);
+    let [raw, txn] = [false, true].map(|of_txn| {
+        let fences = gaps.iter().filter(|gap| gap.cause == SWITCHOVER && is_txn(gap) == of_txn);
+        Interval::of_gaps(&Vec::from_iter(fences.cloned()))
+    });
+    for gap in gaps.iter_mut().filter(|gap| gap.cause == SWITCHOVER) {
+        let (own, others) = if is_txn(gap) { (&txn, &raw) } else { (&raw, &txn) };
+        let period = own.iter().find(|period| period.contains(Interval::of_gap(gap).from));
+        if let Some(both) = period.and_then(|period| others.iter().find_map(|other| other.intersect(*period))) {
+            gap.after_ts = gap.after_ts.max(both.from.0 - 1);
+        }
     }
+    gaps
 }
 
 /// Joins the gaps of one cause that overlap in time and whose keys overlap or touch. The result covers them, and may cover
@@ -57,6 +71,23 @@ mod tests {
             before_ts,
             ..Gap::default()
         }
+    }
+
+    #[test]
+    fn a_switchover_prevents_only_the_times_after_its_last_fence() {
+        let all = |family| span::new_span(family, "".into(), "".into());
+        let (txn, raw) = (Family::Txn, Family::RawDefault);
+        let recorded = [(raw, 10, 12), (raw, 10, 31), (txn, 14, 31), (raw, 50, 60)].map(|(family, after_ts, before_ts)| Gap {
+            span: Some(all(family)),
+            cause: SWITCHOVER.to_owned(),
+            ..gap(("-", after_ts, before_ts))
+        });
+        let prevented = |selected: &[Span]| {
+            let periods = Interval::of_gaps(&preventing(recorded.to_vec(), selected));
+            Vec::from_iter(periods.iter().map(|times| (times.from.0, times.to.0)))
+        };
+        assert_eq!(prevented(&[all(txn), all(raw)]), [(15, 30), (51, 59)]);
+        assert_eq!(prevented(&[all(raw)]), [(11, 30), (51, 59)]);
     }
 
     #[test]

@@ -372,30 +372,40 @@ impl World {
         };
         let origins = self.origins(on, restore, &summary)?;
         let etcd_value = self.clusters[on].adopt_etcd_key("a restore", change.started).await?;
-        let mut found = Vec::new();
-        for kind in KINDS {
+        // A killed command may have reopened only some regions.
+        let (mut found, mut all_read) = (Vec::new(), Ok(()));
+        let mut parts = Vec::from_iter(KINDS.into_iter().rev().map(|kind| (kind, keys)));
+        while let Some((kind, keys)) = parts.pop() {
             let state = if restore.is_trial {
-                self.read_trial(on, kind, keys).await?
+                self.read_trial(on, kind, keys).await
             } else {
-                self.clusters[on].read(kind, keys).await?
+                self.clusters[on].read(kind, keys).await
             };
-            found.push((kind, state));
+            match state {
+                Ok(state) => found.push((kind, keys, state)),
+                Err(error) => {
+                    parts.extend(zones(keys).filter(|zone| *zone != keys).map(|zone| (kind, zone)));
+                    all_read = Err(error);
+                }
+            }
         }
         let check = |origin| {
             let mut all = found.iter();
-            all.try_for_each(|(kind, state)| self.check_origin(origin, *kind, keys, state))?;
-            self.check_source_time(origin, &summary, keys, &found[0].1)
+            all.try_for_each(|(kind, keys, state)| self.check_origin(origin, *kind, keys, state))?;
+            let mut txn = found.iter().filter(|(kind, ..)| *kind == Kind::Txn);
+            txn.try_for_each(|(_, keys, state)| self.check_source_time(origin, &summary, keys, state))
         };
         let checked = origins.iter().copied().rev().map(check).reduce(Result::or);
         checked.unwrap_or_else(|| Err(anyhow!("it is not the data of the directory's owner")))?;
         if !restore.is_trial {
-            for (kind, state) in found {
+            for (kind, keys, state) in found {
                 let (cluster, changes) = (&mut self.clusters[on], replacement(keys, &state));
                 cluster
                     .record("a restore", kind, changes, Visibility::Restore, change.started)
                     .await?;
             }
         }
+        all_read?;
         let [origin] = origins[..] else { return Ok(()) };
         self.inherit_holders(on, origin.cluster);
         if self.directories[restore.dir].is_damaged {

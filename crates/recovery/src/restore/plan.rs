@@ -167,7 +167,7 @@ async fn check_writable(cluster: &Cluster, spans: &[Span]) -> Result<()> {
         history::FENCED
     } else if !found.closed.is_empty() {
         "a flashback has closed some of the keys; repeat its command to finish it, or give it up with `ferrite ctl job \
-         remove ID --yes` if `ferrite ctl job` lists it, and then `ferrite ctl flashback --cancel --yes` on its keys"
+         remove ID --yes` if `ferrite ctl job` lists it, or else `ferrite ctl flashback --cancel --yes` on its keys"
     } else {
         return Ok(());
     };

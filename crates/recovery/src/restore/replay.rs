@@ -140,8 +140,7 @@ impl Replay {
 
     /// Returns an error if the log does not determine all of the `selected` keys.
     pub async fn find_gap(&self, selected: &[Span]) -> Result<Option<Error>> {
-        let (log, mut found) = (&self.log, self.log.gaps(self.ts).await?);
-        found.retain(|gap| gaps::prevents(gap, selected));
+        let (log, found) = (&self.log, gaps::preventing(self.log.gaps(self.ts).await?, selected));
         let Some(gap) = found.iter().rfind(|gap| Interval::of_gap(gap).contains(self.ts)) else {
             return Ok(None);
         };

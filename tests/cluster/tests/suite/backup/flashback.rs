@@ -242,6 +242,29 @@ async fn a_keyspace_is_reverted_alone_and_only_to_a_time_that_it_can_reach() {
     must_fail(&cluster, &flashback(&to_time), 2, "because of a restore of");
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn removing_the_job_of_a_flashback_reopens_its_regions() {
+    let cluster = Cluster::one(&[]);
+    let clients = Clients::of(&cluster).await;
+    clients.commit(&[("key", Some("old"))]).await;
+    let (to_ts, start_ts) = (clients.now().await, clients.now().await);
+    let (mut store, context) = clients.store_of("key").await;
+    let request = proto::kvrpcpb::PrepareFlashbackToVersionRequest {
+        context,
+        start_ts: start_ts.0,
+        version: to_ts.0,
+        ..Default::default()
+    };
+    store.kv_prepare_flashback_to_version(request).await.unwrap();
+    clients.wait_until_closed("key", true).await;
+    record(&cluster, to_ts, start_ts, clients.now().await).await;
+
+    run(&cluster, &["job", "remove", &start_ts.to_string(), "--yes"], 0);
+    assert!(!clients.region_of("key").await.is_in_flashback);
+    clients.commit(&[("key", Some("new"))]).await;
+    assert_eq!(column(&cluster, &["job"], "state"), ["succeeded"]);
+}
+
 /// Each of two stores has the only replica of one region, so a store that is down stops the command at a known step.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow: a backup scenario on real clusters"]

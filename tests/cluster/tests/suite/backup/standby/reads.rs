@@ -113,6 +113,7 @@ async fn a_keyspace_that_its_source_is_restoring_stays_incomplete_in_a_standby()
     let get = |keyspace| ["get", "a", "--txn", "--stale", "--keyspace", keyspace];
     assert_eq!(must_succeed(&target, &get("blog"))["value"], "old");
     must_fail(&target, &get("shop"), 2, "only a part of keyspace");
+    must_report(&target, "job_unfinished", "no recovery point for keyspace").await;
     let create = ["backup", "create", "--to", &backups.at("standby")];
     must_fail(
         &target,
