@@ -257,7 +257,8 @@ impl Process {
             message: describe(),
             loss: Some(loss),
         };
-        self.update(|entry| entry.parked = Some(Vec::new()));
+        // A response can reach a process that an outer step has paused already.
+        self.update(|entry| _ = entry.parked.get_or_insert_default());
         trap.sender.send(trapped).ok()?;
         Some(receiver)
     }

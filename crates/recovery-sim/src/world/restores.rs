@@ -42,8 +42,10 @@ pub struct Restore {
     pub is_trial: bool,
     /// `path` is a copy of the directory, which may lack files.
     pub is_copy: bool,
-    /// For a copy, the clusters whose data the directory had when the copy began. Another one may take the original over later.
+    /// The clusters whose data the directory had at the start. Another one may take it over later.
     heirs: Vec<usize>,
+    /// How many backups had been finished at the start.
+    backups: usize,
     /// The only zone that a trial selects.
     zone: &'static str,
 }
@@ -157,7 +159,8 @@ impl World {
             is_after_switchover: Rc::default(),
             is_trial,
             is_copy: false,
-            heirs: Vec::new(),
+            heirs: self.heirs(dir),
+            backups: self.backups.len(),
             zone: step.keys,
         };
         // Instead of repeating an abandoned restore, the operator may restore something else over it.
@@ -188,6 +191,7 @@ impl World {
             is_trial: false,
             is_copy: true,
             heirs: self.heirs(dir),
+            backups: self.backups.len(),
             zone: "",
         }
     }
@@ -312,11 +316,14 @@ impl World {
                 "`latest` has chosen a backup of the cluster's copy"
             );
         }
-        let heirs = if restore.is_copy {
-            restore.heirs.clone()
-        } else {
-            self.heirs(restore.dir)
-        };
+        // A copy keeps the earlier data, and a paused command may have chosen its point before the pause.
+        let has_chosen_early = self.backups[..restore.backups].iter().any(|backup| backup.snapshot.ts == ts);
+        let mut heirs = self.heirs(restore.dir);
+        if restore.is_copy {
+            heirs.clone_from(&restore.heirs);
+        } else if has_chosen_early && self.turn.is_interrupted && !heirs.is_empty() {
+            heirs.extend(&restore.heirs);
+        }
         ensure!(
             !heirs.is_empty(),
             "{} holds two histories: {:?}",

@@ -110,7 +110,6 @@ async fn jobs_on_other_keyspaces_cost_a_tenant_nothing() {
     let trial = [Selection::client_span(Some(7), &KeyRange::default(), true)];
     close_as(Holder::Restore, &cluster, &trial).await;
     shop.put_both("key", "new").await;
-    let now = shop.txn.timestamp().await.unwrap().0;
     must_say(
         &cluster,
         &format!("backup create --to {url}/marked"),
@@ -124,6 +123,8 @@ async fn jobs_on_other_keyspaces_cost_a_tenant_nothing() {
         "keyspace `7` is incomplete",
     );
     ctl(&cluster, &format!("restore --from {url}/marked --keyspace shop --dry-run"), 0);
+    // `latest` chooses that backup until the log has passed it.
+    let now = shop.txn.timestamp().await.unwrap().0;
     wait_until("the log", async || intervals(&cluster, &[&url], "window")[0].1 >= now).await;
     let latest = format!("restore --from {url} --to-time latest --yes");
     must_say(&cluster, &latest, 2, "would leave out the later changes");
@@ -365,5 +366,9 @@ async fn a_keyspace_is_removed_only_after_its_unfinished_restore_is_given_up() {
     must_say(&cluster, "keyspace remove trial --yes", 2, &format!("job remove {id}"));
     ctl(&cluster, &format!("job remove {id} --yes"), 0);
     ctl(&cluster, "keyspace remove trial --yes", 0);
-    ctl(&cluster, &format!("backup create --to {}", backups.at("after")), 0);
+    ctl(
+        &cluster,
+        &format!("backup create --allow-empty --to {}", backups.at("after")),
+        0,
+    );
 }
