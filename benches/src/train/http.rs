@@ -100,7 +100,7 @@ impl<'a> Connection<'a> {
     }
 }
 
-fn requests(prefix: &str, round: u64, ts: &Value) -> [(&'static str, Value); 7] {
+fn requests(prefix: &str, round: u64, ts: &Value) -> [(&'static str, Value); 8] {
     let [first, second] = ["a", "b"].map(|suffix| format!("{prefix}{round}{suffix}"));
     let (text, binary) = ("{\"city\": \"Zürich\"} ".repeat(8), json!({ "hex": "80ff".repeat(50) }));
     let put = json!({ "op": "put", "key": first, "value": binary });
@@ -114,6 +114,7 @@ fn requests(prefix: &str, round: u64, ts: &Value) -> [(&'static str, Value); 7] 
         ("get", json!({ "key": second })),
         ("batch-get", json!({ "keys": [first, second] })),
         ("scan", json!({ "prefix": prefix, "limit": 20 })),
+        ("stale-snapshot", json!({ "prefix": prefix })),
         (
             "apply",
             json!({ "checks": [{ "key": second, "exists": true }], "mutations": [put, add] }),
