@@ -8,6 +8,7 @@ mod record;
 mod tests;
 mod work;
 
+use base::codec;
 use proto::etcdserverpb::RangeRequest;
 use proto::ferrite_agent::{Backups, Schedule};
 use proto::ferrite_backup::Span;
@@ -15,7 +16,6 @@ use proto::mvccpb::KeyValue;
 
 pub use self::work::{Fence, FencePhase, FlashbackPhase, Kind, Log, RestorePhase, Work};
 use crate::Error;
-use crate::role::Extent;
 
 /// Followed by the job's id. The key is attached to an etcd lease, so it disappears when the command ends or dies.
 pub const RUNNING: &str = "/ferrite/jobs/running/";
@@ -156,7 +156,7 @@ impl Jobs {
     /// Fails while a restore or a flashback holds keys of this keyspace alone. It could never finish after the keyspace's removal,
     /// and its closed keys would stop the backups of the whole cluster.
     pub fn check_removal(&self, keyspace: u32) -> Result<(), Error> {
-        let is_inside = |span: &Span| Extent::keyspace_around(span) == Some(keyspace);
+        let is_inside = |span: &Span| keyspace_around(span) == Some(keyspace);
         let is_in_the_way = |job: &&Job| matches!(job.kind(), Kind::Restore | Kind::Flashback) && job.spans.iter().all(is_inside);
         let Some(job) = self.running.iter().chain(&self.unfinished).find(is_in_the_way) else {
             return Ok(());
@@ -173,4 +173,14 @@ impl Jobs {
     pub fn last_backup(&self) -> Option<&Job> {
         self.succeeded.iter().find(|job| job.kind() == Kind::Backup)
     }
+}
+
+/// Returns the keyspace that has all keys of `span`, which must be of API V2.
+fn keyspace_around(span: &Span) -> Option<u32> {
+    let (start, end) = (
+        codec::decode_bytes(&span.start).ok()?.0,
+        codec::decode_bytes(&span.end).ok()?.0,
+    );
+    let prefix = u32::from_be_bytes(*start.first_chunk()?);
+    (end[..] <= prefix.checked_add(1)?.to_be_bytes()[..]).then_some(prefix & 0xFF_FFFF)
 }

@@ -187,16 +187,6 @@ impl Entry {
 }
 
 impl Extent {
-    /// Returns the keyspace that has all keys of `span`, which must be of API V2.
-    pub(crate) fn keyspace_around(span: &Span) -> Option<u32> {
-        let (start, end) = (
-            codec::decode_bytes(&span.start).ok()?.0,
-            codec::decode_bytes(&span.end).ok()?.0,
-        );
-        let prefix = u32::from_be_bytes(*start.first_chunk()?);
-        (end[..] <= prefix.checked_add(1)?.to_be_bytes()[..]).then_some(prefix & 0xFF_FFFF)
-    }
-
     fn of(span: &Span) -> Extent {
         if span.start.is_empty() && span.end.is_empty() {
             return Extent::Cluster;
