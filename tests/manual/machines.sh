@@ -42,10 +42,10 @@ replace_machine() {
   ssh "$1" "systemctl stop ferrite && rm agent && find etc/ferrite data -mindepth 1 -delete"
 }
 
-# deploy_bundles: leaves the cluster, files and variables of deploy.md, up to "Check the cluster".
+# deploy_bundles [FLAG...]: leaves the cluster, files and variables of deploy.md, up to "Check the cluster".
 deploy_bundles() {
   local n
-  ferrite bundle create db-1 db-2 db-3
+  ferrite bundle create db-1 db-2 db-3 "$@"
   for n in 1 2 3; do
     add_machine $n
     ssh db-$n ferrite bundle install <db-$n.bundle

@@ -73,6 +73,12 @@ deploy_east_and_west() {
   retry ferrite ctl standby compare --from-profile east/admin.profile
 }
 
+# Creates the schedule of schedule-backups.md, and waits until its log runs.
+create_schedule() {
+  ferrite ctl backup schedule create nightly --to backups --every 24h --continuous --keep 14d "$@"
+  retry prints ' log ' ferrite ctl backup list "$@"
+}
+
 # Starts the cluster of deploy.md with a keyspace, a grant and a key, and waits until every store has that key.
 deploy_shop() {
   # shellcheck source=/dev/null

@@ -58,7 +58,7 @@ def recovered(backups: Path, ts: int, directory: Path, database: str | None) -> 
     try:
         wait_until(node.is_ready, "Ferrite to start")
         # The only gaps are those of dropped tables and of temporary indexes.
-        ctl(pd, "restore", f"--from={backups}", f"--to-time={ts}", "--allow-gaps", "--skip-rules")
+        ctl(pd, "restore", f"--from={backups}", f"--to-time={ts}", "--allow=gaps", "--skip=rules")
         command = tidb_command(directory, pd, port, status_port)
         with (directory / "tidb.log").open("w") as log, running(command, cwd=directory, stdout=log, stderr=log):
             wait_until(accepts_sql, f"TiDB to start; see {log.name}", BOOT_SECONDS)
@@ -96,7 +96,7 @@ def test_a_flashback_across_the_restore_of_one_table_is_cancelled(cluster: Clust
         table_id = sql.value(f"SELECT tidb_table_id FROM information_schema.tables WHERE {where}")
         keys = ["--hex", f"--prefix=74{table_id | 1 << 63:016x}"]
         ctl(pd, "backup", "create", f"--to={tmp_path}/table", *keys)
-        ctl(pd, "restore", f"--from={tmp_path}/table", "--skip-rules", "--yes")
+        ctl(pd, "restore", f"--from={tmp_path}/table", "--skip=rules", "--yes")
 
         with pytest.raises(pymysql.MySQLError, match="cannot flash back.*a restore of"):
             sql(f"FLASHBACK CLUSTER TO TIMESTAMP '{target}'")

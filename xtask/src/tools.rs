@@ -149,6 +149,11 @@ pub fn s3_server() -> Result<PathBuf> {
     conda("rclone", "rclone=1.73.3")
 }
 
+/// Installs the emulator of Azure for the slow backup tests. [`workspace::configure`] passes its path to them.
+pub fn azurite() -> Result<PathBuf> {
+    npm("azurite", &["azurite@3.38.0"])
+}
+
 /// Returns go-tpc, which loads and runs TPC-C.
 pub fn go_tpc() -> Result<PathBuf> {
     let module = "github.com/pingcap/go-tpc/cmd/go-tpc@v1.0.7";

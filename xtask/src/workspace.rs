@@ -70,6 +70,10 @@ pub fn configure(command: &mut Command) {
         .current_dir(root())
         .env("CARGO_TARGET_DIR", target())
         .env("FERRITE_TEST_RCLONE", cache().join("tools/rclone/bin/rclone"))
+        .env(
+            "FERRITE_TEST_AZURITE",
+            cache().join("tools/azurite/node_modules/.bin/azurite-blob"),
+        )
         .env(testkit::SKIP_LOG, skip_log());
     // ring's build script tracks these variables. Passing on xtask's own would rebuild it after every direct use of cargo.
     for (name, _) in env::vars_os().filter(|(name, _)| is_of_package(&name.to_string_lossy())) {

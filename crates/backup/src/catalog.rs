@@ -7,6 +7,7 @@
 //!     20261228T020000Z-7/          a backup
 //!     log/                         the log that continues the backups next to it
 //!     REACH/                       how far that log reaches
+//!     cluster-7/                   the same for a standby that has taken the schedule over; see [`Succession`]
 //! ```
 //!
 //! Restores, listings, verifications, prunes and the schedules' reports to PD all start from a catalog. It holds only the header
@@ -15,9 +16,11 @@
 mod cache;
 mod find;
 mod losses;
+mod periods;
 mod points;
 mod reach;
 mod report;
+mod succession;
 #[cfg(test)]
 pub(crate) mod tests;
 mod verify;
@@ -29,9 +32,12 @@ use base::Ts;
 use futures::{StreamExt, stream};
 
 pub use self::cache::Cache;
-pub use self::find::{Continuation, Point, find};
+pub use self::find::{Continuation, Point, Query, find};
 use self::losses::Losses;
+pub use self::periods::{Period, periods};
 pub use self::reach::Reach;
+pub use self::report::report;
+pub use self::succession::Succession;
 pub use self::verify::{Verified, verify, verify_all};
 pub use self::windows::{Gap, Windows};
 use crate::directory::Directory;
@@ -41,7 +47,7 @@ use crate::ownership::{self, Ownership};
 use crate::stored::Backup;
 pub use crate::stored::Entry;
 pub use crate::summary::{Summary, Totals};
-use crate::{Error, Location, ReadOptions, Report, Result, sections};
+use crate::{Error, Location, ReadOptions, Report, Result, handover, sections};
 
 /// The top directory of an ext4 volume has this one, which only root can read.
 const LOST_AND_FOUND: &str = "lost+found";
@@ -54,6 +60,8 @@ pub struct Catalog {
     pub backups: Vec<Entry>,
     pub log: Option<Log>,
     pub ownership: Ownership,
+    /// Set by [`Catalog::discover`] if the directory's schedule has had several primaries.
+    pub succession: Option<Succession>,
     /// Empty until it is looked for.
     pub(crate) losses: Losses,
 }
@@ -80,12 +88,14 @@ impl Catalog {
             }
             let mut catalog = match Catalog::of(directory.clone(), options, None).await {
                 Ok(catalog) if catalog.has_more_than_itself() => catalog,
+                Ok(catalog) if Succession::read(&directory).await?.is_some() => catalog,
                 Ok(_) => continue,
                 Err(error) => Catalog {
                     backups: vec![Entry::unreadable(directory.clone(), error)],
                     directory,
                     log: None,
                     ownership: Ownership::default(),
+                    succession: None,
                     losses: Losses::default(),
                 },
             };
@@ -100,6 +110,7 @@ impl Catalog {
             below.push(catalog);
         }
         below.insert(0, top);
+        succession::link(&mut below, options).await?;
         Ok(below)
     }
 
@@ -117,6 +128,7 @@ impl Catalog {
             backups,
             log,
             ownership,
+            succession: None,
             losses: Losses::default(),
         })
     }
@@ -185,7 +197,13 @@ async fn read_backups(parent: &Directory, options: &ReadOptions, cache: Option<&
 
 async fn children(parent: &Directory) -> Result<Vec<Directory>> {
     let names = parent.list().await?.directories;
-    let reserved = [LOST_AND_FOUND, ownership::DIRECTORY, sections::DIRECTORY, stated::DIRECTORY];
+    let reserved = [
+        LOST_AND_FOUND,
+        handover::DIRECTORY,
+        ownership::DIRECTORY,
+        sections::DIRECTORY,
+        stated::DIRECTORY,
+    ];
     let names = names.iter().filter(|name| !reserved.contains(&name.as_str()));
     names.map(|name| parent.join(name)).collect()
 }
@@ -226,9 +244,4 @@ async fn check_chains<T>(entries: &mut [Entry], check: impl AsyncFn(Directory) -
             restorable.insert(entry.location.to_string(), header.id.clone());
         }
     }
-}
-
-/// The name of the file with which a prune announces that it deletes the backup with this ID.
-pub fn pruning_marker(id: &str) -> String {
-    format!("PRUNING_{id}")
 }

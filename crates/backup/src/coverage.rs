@@ -18,19 +18,27 @@ pub struct Coverage {
     pub keyspace_id: Option<u32>,
     /// User keys, without a keyspace prefix.
     pub range: KeyRange,
+    /// A restore of the whole cluster leaves out some keyspaces.
+    pub has_exceptions: bool,
 }
 
 impl Coverage {
-    /// Describes spans that differ only in their family.
+    /// Describes spans that differ only in their family, or the result of [`span::without_keyspaces`].
     pub fn of(api: ApiVersion, spans: &[Span]) -> Coverage {
         let Some(span) = spans.first() else {
             return Coverage::default();
         };
+        if spans[1..].iter().any(|other| other.family == span.family) {
+            return Coverage {
+                has_exceptions: true,
+                ..Coverage::default()
+            };
+        }
         let [start, end] = span::user_bounds(api, span);
         let Some(&prefix @ [_, a, b, c]) = start.first_chunk::<V2_PREFIX_BYTES>().filter(|_| api == ApiVersion::V2) else {
             return Coverage {
-                keyspace_id: None,
                 range: KeyRange { start, end },
+                ..Coverage::default()
             };
         };
         let strip = |key: &Bytes| Bytes::copy_from_slice(key.strip_prefix(&prefix).unwrap_or_default());
@@ -40,6 +48,7 @@ impl Coverage {
                 start: strip(&start),
                 end: strip(&end),
             },
+            has_exceptions: false,
         }
     }
 
@@ -52,8 +61,8 @@ impl Coverage {
         }
         let [start, end] = span::user_bounds(api, span);
         Coverage {
-            keyspace_id: None,
             range: KeyRange { start, end },
+            ..Coverage::default()
         }
     }
 }
@@ -63,6 +72,7 @@ impl fmt::Display for Coverage {
         let KeyRange { start, end } = &self.range;
         let (from, to) = (start.escape_ascii(), end.escape_ascii());
         match (start.is_empty(), end.is_empty()) {
+            _ if self.has_exceptions => write!(f, "all keys but those of the excepted keyspaces")?,
             (true, true) => write!(f, "all keys")?,
             _ if self.range == KeyRange::prefix(start.clone()) => write!(f, "keys with prefix \"{from}\"")?,
             (false, true) => write!(f, "keys from \"{from}\"")?,

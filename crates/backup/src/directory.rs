@@ -8,10 +8,11 @@ mod offset;
 mod tests;
 
 use std::sync::Arc;
+use std::time::Duration;
 
-use base::WallTime;
+use base::{WallTime, runtime};
 use bytes::Bytes;
-use futures::{StreamExt, stream};
+use futures::StreamExt;
 use object_store::path::Path;
 use object_store::{Attribute, ObjectStoreExt, PutMode, PutOptions};
 use prost::Message;
@@ -27,6 +28,7 @@ use crate::{Error, Location, Result, envelope, local};
 const FILE_BYTES_MAX: u64 = 1 << 30;
 /// Every service with a request that deletes many objects accepts this many.
 const DELETES_PER_BATCH: usize = 256;
+const RECHECK_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Clone)]
 pub struct Directory {
@@ -142,7 +144,10 @@ impl Directory {
         match self.client.call(open).await {
             Ok(()) => Ok(true),
             Err(object_store::Error::NotFound { .. }) => Ok(false),
-            Err(error) => Err(self.failed(name, &error)),
+            Err(error) => match self.failed(name, &error) {
+                Error::Archived { .. } => Ok(true),
+                error => Err(error),
+            },
         }
     }
 
@@ -241,7 +246,18 @@ impl Directory {
         if !class.is_empty() {
             options.attributes.insert(Attribute::StorageClass, class.to_owned().into());
         }
-        self.put(name, content, options).await
+        match self.put(name, content.clone(), options).await {
+            // The response to an attempt was lost, and an immutable bucket has rejected the next one.
+            Err(Error::Storage { .. }) if self.has_stored(name, &content).await => Ok(()),
+            written => written,
+        }
+    }
+
+    /// Waits only briefly for a service that has just failed.
+    async fn has_stored(&self, name: &str, content: &Bytes) -> bool {
+        self.local_path().is_none()
+            && matches!(runtime::timeout(RECHECK_TIMEOUT, self.stamp(name)).await, Ok(Some(_)))
+            && self.download(name).await.is_ok_and(|found| found == content)
     }
 
     async fn put(&self, name: &str, content: Bytes, options: PutOptions) -> Result<()> {
@@ -298,12 +314,15 @@ impl Directory {
         }
     }
 
-    /// Deletes a file that is no longer needed. A failure is ignored, because buckets for backups often forbid deletes.
+    /// Deletes a file that is no longer needed. A failure is ignored, because buckets for backups often forbid deletes. A later
+    /// prune deletes what is left.
     pub async fn discard(&self, name: &str) {
-        if let Ok(path) = self.path(name) {
-            let delete = || async { self.client.store().delete(&path).await };
-            let _left_behind = self.client.call(delete).await;
-        }
+        let _left_behind = self.try_discard(&[name.to_owned()]).await;
+    }
+
+    /// Returns false if the storage has rejected one of the deletions.
+    pub(crate) async fn try_discard(&self, names: &[String]) -> bool {
+        self.delete_objects(names).await.is_ok()
     }
 
     /// Deletes those of the files that exist, and confirms that they are gone. Their order is kept, except within a batch of
@@ -349,17 +368,7 @@ impl Directory {
     async fn delete_objects(&self, names: &[String]) -> Result<()> {
         for batch in names.chunks(DELETES_PER_BATCH) {
             let paths = batch.iter().map(|name| self.path(name)).collect::<Result<Vec<_>>>()?;
-            let delete = || async {
-                let mut outcomes = self.client.store().delete_stream(stream::iter(paths.clone()).map(Ok).boxed());
-                while let Some(outcome) = outcomes.next().await {
-                    match outcome {
-                        Ok(_) | Err(object_store::Error::NotFound { .. }) => {}
-                        Err(error) => return Err(error),
-                    }
-                }
-                Ok(())
-            };
-            self.client.call(delete).await.map_err(|error| self.failed("", &error))?;
+            self.client.delete(&paths).await.map_err(|error| self.failed("", &error))?;
         }
         Ok(())
     }
@@ -393,7 +402,8 @@ impl Directory {
         match rejection {
             Some(Rejection::Expired) => return Error::CredentialsExpired { path, reason },
             Some(Rejection::Skewed) => reason += "; correct this machine's clock",
-            Some(Rejection::Transient) | None => {}
+            Some(Rejection::Archived) => return Error::Archived { path },
+            Some(Rejection::Transient | Rejection::Unsupported) | None => {}
         }
         let is_denied = is_denial(error);
         if is_denied && self.location.local_path().is_some() {

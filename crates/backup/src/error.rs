@@ -27,6 +27,11 @@ pub enum Error {
         CREDENTIALS_EXPIRED
     )]
     CredentialsExpired { path: String, reason: String },
+    #[error(
+        "{path} is in an archive tier; rehydrate it, and let lifecycle rules archive only backups that you will not restore soon, \
+         and never a log"
+    )]
+    Archived { path: String },
     #[error("cannot delete from {location}: {reason}; check the permissions and retention rules, and repeat the command")]
     NotDeleted { location: String, reason: String },
     #[error("{location} changed while it was pruned: {reason}; repeat the command")]
@@ -93,18 +98,20 @@ pub enum Error {
     NotEmpty(Coverage),
     #[error("found no data in {0}; check --keyspace and the key range, or pass --allow-empty")]
     NoData(Coverage),
+    #[error("the backup has no data in {0}; check --keyspace and the key range, or pass --allow empty")]
+    NothingToRestore(Coverage),
     #[error(
-        "all {0} selected pairs have expired, so no data would be left; pass --revive-expired to restore them without their \
-         expiry, or --allow-empty"
+        "all {0} selected pairs have expired, so no data would be left; pass --skip expiry to restore them without it, or \
+         --allow empty"
     )]
     Expired(u64),
     #[error("keyspace `{name}` was removed at {time}; only the backups and times from before that have its keys")]
     Removed { name: String, time: String },
-    #[error("cannot restore the grants and quotas: {0}; repeat the command after fixing that, or pass --skip-grants")]
+    #[error("cannot restore the grants and quotas: {0}; repeat the command after fixing that, or pass --skip grants")]
     Grants(String),
     #[error(
         "nothing was changed, because a revoked grant could return: cannot look for newer grants next to the backup ({0}); fix \
-         that, or pass --allow-stale-grants and check `ferrite ctl grants` afterwards"
+         that, or pass --allow stale-grants and check `ferrite ctl grants` afterwards"
     )]
     StaleGrants(String),
     #[error("cannot revoke the certificates that the source has revoked: {0}")]
@@ -159,16 +166,30 @@ pub enum Error {
         .choices.join("; ")
     )]
     Ambiguous { location: String, choices: Vec<String> },
+    #[error(
+        "{location} has backups of clusters that were primaries at the same time; pass one of these to --from: {}",
+        .choices.join("; ")
+    )]
+    TwoPrimaries { location: String, choices: Vec<String> },
+    #[error("cannot copy to {location}: {reason}")]
+    CannotCopy { location: String, reason: String },
+    #[error("cannot rehearse: {0}")]
+    Rehearsal(String),
+    #[error(
+        "the backup differs from the cluster's snapshot in {keys}: it has {found} pairs, and the cluster {expected}, with another \
+         checksum; take a full backup, and run `ferrite ctl region --compare`"
+    )]
+    RehearsalMismatch { keys: Coverage, found: u64, expected: u64 },
     #[error("`latest` could leave out later changes, because {reason}; to restore without them, pass --to-time {ts}")]
     NotLatest { reason: String, ts: Ts },
     #[error("{location} restores no time, because it continues no complete backup; see `ferrite ctl backup list`")]
     NoWindow { location: String },
     #[error("{time} is outside the window that can be restored: {windows}")]
     OutsideWindow { time: String, windows: String },
-    #[error("the log has a gap for {keys} at this time, because of {cause}; {advice}select other keys, or pass --allow-gaps")]
+    #[error("the log has a gap for {keys} at this time, because of {cause}; {advice}select other keys, or pass --allow gaps")]
     Gap { keys: Coverage, cause: String, advice: String },
     #[error(
-        "the log has a hole from {times}, because of {cause}, so `latest` would leave out later changes; restore the last \
+        "the log has a gap for all keys from {times}, because of {cause}, so `latest` would leave out later changes; restore the last \
          time before it with --to-time {time}, or exactly with --to-time {ts}"
     )]
     Hole {

@@ -10,10 +10,9 @@ use std::time::Duration;
 
 use base::{Ts, WallTime, runtime};
 
-use crate::Result;
-use crate::catalog::pruning_marker;
 use crate::directory::Directory;
 use crate::log::newest;
+use crate::{Result, pruning};
 
 /// An interrupted restore keeps its backups for this long after the last renewal.
 const LIFETIME: Duration = Duration::from_secs(25 * 3600);
@@ -24,6 +23,8 @@ pub struct Hold {
     backups: Vec<(Directory, String)>,
     owner: u64,
 }
+
+pub struct HoldFiles(Vec<(Directory, String)>);
 
 impl Hold {
     /// Writes nothing yet. All restores into one `target` share a hold, so a repetition releases that of a killed command.
@@ -49,24 +50,28 @@ impl Hold {
         }
     }
 
-    /// A file that cannot be deleted expires.
     pub async fn release(&self) {
+        self.files().await.discard().await;
+    }
+
+    /// Lists the hold as it is now. Discarding the result spares the files with which another command takes the hold later.
+    pub async fn files(&self) -> HoldFiles {
+        let mut files = Vec::new();
         for (directory, id) in &self.backups {
-            let Ok(names) = directory.names().await else { return };
+            let Ok(names) = directory.names().await else { break };
             let prefix = self.own_prefix(id);
-            for file in names.files.iter().filter(|file| file.starts_with(&prefix)) {
-                directory.discard(file).await;
-            }
+            let own = names.files.into_iter().filter(|file| file.starts_with(&prefix));
+            files.extend(own.map(|file| (directory.clone(), file)));
         }
+        HoldFiles(files)
     }
 
     /// Returns the path of the marker of a prune that may have missed the hold.
     pub async fn find_prune(&self) -> Option<String> {
         for (directory, id) in &self.backups {
-            let marker = pruning_marker(id);
             // Without the permission to list, S3 denies access to a file that does not exist.
-            if directory.exists(&marker).await.unwrap_or(false) {
-                return Some(directory.show(&marker));
+            if let Ok(Some(marker)) = pruning::find(directory, id).await {
+                return Some(marker);
             }
         }
         None
@@ -74,6 +79,15 @@ impl Hold {
 
     fn own_prefix(&self, id: &str) -> String {
         format!("{}{:016x}_", prefix(id), self.owner)
+    }
+}
+
+impl HoldFiles {
+    /// A file that cannot be deleted expires.
+    pub async fn discard(self) {
+        for (directory, file) in self.0 {
+            directory.discard(&file).await;
+        }
     }
 }
 
@@ -86,6 +100,6 @@ pub fn is_held(files: &BTreeSet<String>, id: &str, now: WallTime) -> bool {
 }
 
 /// It starts with the backup's ID, so every release prunes it with the backup.
-fn prefix(id: &str) -> String {
+pub(crate) fn prefix(id: &str) -> String {
     format!("{id}_RESTORING_")
 }

@@ -50,7 +50,7 @@ pub(crate) async fn is_base(directory: &Directory, files: &BTreeSet<String>, id:
         let path = match directory.read_message::<Base>(file).await {
             Ok((mark, _)) => mark.path,
             Err(Error::Missing { .. }) => continue,
-            Err(Error::File { .. }) => return Ok(true),
+            Err(Error::File { .. } | Error::Archived { .. }) => return Ok(true),
             Err(error) => return Err(error),
         };
         let needs_base = |entry: Entry| match entry.header {
@@ -68,6 +68,6 @@ pub(crate) async fn is_base(directory: &Directory, files: &BTreeSet<String>, id:
 }
 
 /// It starts with the backup's ID, so every release prunes it with the backup.
-fn prefix(id: &str) -> String {
+pub(crate) fn prefix(id: &str) -> String {
     format!("{id}_INCREMENT_")
 }

@@ -4,11 +4,14 @@ mod acl;
 mod clients;
 mod connect;
 mod http;
+mod listing;
+mod obstacles;
 mod parse;
 mod response;
 mod role;
 #[cfg(test)]
 mod tests;
+mod transport;
 
 use std::fmt;
 use std::path::Path;
@@ -20,6 +23,7 @@ use proto::backup::{EncryptedStorage, StorageBackend};
 
 pub(crate) use self::clients::{Client, Clients, describe};
 pub(crate) use self::http::is_denial;
+use self::obstacles::Obstacles;
 pub use self::parse::redact_urls;
 pub(crate) use self::response::Rejection;
 use crate::{Error, Result};
@@ -28,16 +32,22 @@ const MASK: &str = "[redacted]";
 
 /// A local directory, or a prefix in a bucket. It is displayed without credentials, and has no `Debug` for that reason.
 #[derive(Clone, PartialEq)]
-pub struct Location(Backend, Option<MasterKey>);
+pub struct Location(Backend, Option<MasterKey>, Obstacles);
 
 impl Location {
     /// Encrypts and decrypts all files in Ferrite's format with `key`, here and at the locations that this one leads to.
     pub fn with_key(self, key: Option<MasterKey>) -> Location {
-        Location(self.0, key)
+        Location(self.0, key, self.2)
     }
 
     pub fn key(&self) -> Option<&MasterKey> {
         self.1.as_ref()
+    }
+
+    /// Returns why this process keeps repeating a request, here or at a location that was derived from the same one.
+    pub fn obstacle(&self) -> Option<String> {
+        let reason = self.redact(self.2.find(base::runtime::now())?);
+        Some(format!("cannot access {self}: {reason}"))
     }
 
     pub fn from_wire(storage: Option<StorageBackend>) -> Result<Location> {
@@ -50,7 +60,7 @@ impl Location {
             None => (backend, None),
         };
         backend
-            .map(|backend| Location(backend, key))
+            .map(|backend| Location(backend, key, Obstacles::default()))
             .ok_or(Error::Unsupported("storage other than a local path, S3, GCS or Azure"))
     }
 
@@ -91,13 +101,13 @@ impl Location {
         }
     }
 
-    /// The address of the storage service, or an empty string for the provider's default.
-    pub fn endpoint(&self) -> &str {
+    /// Names the service within which the bucket's name is unique. It is empty for AWS, GCS and local directories.
+    pub fn service(&self) -> String {
         match &self.0 {
-            Backend::Local(_) => "",
-            Backend::S3(s3) => &s3.endpoint,
-            Backend::Gcs(gcs) => &gcs.endpoint,
-            Backend::AzureBlobStorage(azure) => &azure.endpoint,
+            Backend::Local(_) => String::new(),
+            Backend::S3(s3) => s3.endpoint.clone(),
+            Backend::Gcs(gcs) => gcs.endpoint.clone(),
+            Backend::AzureBlobStorage(azure) => format!("{}{}", azure.endpoint, azure.account_name),
         }
     }
 
@@ -114,7 +124,7 @@ impl Location {
             Backend::Gcs(gcs) => gcs.prefix = path,
             Backend::AzureBlobStorage(azure) => azure.prefix = path,
         }
-        Location(backend, self.1.clone())
+        Location(backend, self.1.clone(), self.2.clone())
     }
 
     /// The relative path to `other`, unless that is in another bucket.

@@ -11,7 +11,8 @@
 //! - Raw data has no snapshots, so an exported range is exact only once the changes made during the export are applied.
 //! - The keys have no valid state during a restore, or while they are a standby.
 //!
-//! A *hole* is an interval that a whole track lacks. It ends the window, and the next one needs another base.
+//! A *hole* is an interval that a whole track lacks. It ends the window, and the next one needs another base. Operators see it as a
+//! gap for all keys.
 //!
 //! The follower also [states](stated) how far each track reaches, so that a lost end is a hole too.
 //!
@@ -238,6 +239,7 @@ impl Log {
             let segments = track.read_all(names.filter(may_matter)).await?;
             gaps.extend(segments.into_iter().flat_map(|segment| segment.gaps));
         }
+        gaps.retain(|gap| self.api() != ApiVersion::V2 || gaps::may_have_keys(gap));
         Ok(gaps)
     }
 

@@ -9,6 +9,7 @@
 mod decide;
 mod delete;
 mod judge;
+mod leftovers;
 mod links;
 mod prove;
 #[cfg(test)]
@@ -52,6 +53,8 @@ pub enum Verdict {
     KeepLink,
     /// A copy of the directory's owner has taken it.
     KeepForeign,
+    /// Its manifest is in an archive tier, so nothing shows which newer backup replaces it.
+    KeepArchived,
     KeepUnreadable,
     /// BR does not record which backup an increment is based on, so backups in TiKV's format are never deleted.
     KeepTikv,
@@ -139,7 +142,11 @@ pub async fn run_with<E: From<Error>>(
         match check(&plan).await {
             // Nothing was verified, so it does not help if a claim has ended the dispute since.
             Ok(()) if plan.is_disputed => Err(plan.disputed()),
-            Ok(()) => apply(&plan, report).await.map(|()| Ok(plan)),
+            Ok(()) => {
+                apply(&plan, report).await?;
+                leftovers::delete(&plan).await;
+                Ok(Ok(plan))
+            }
             Err(rejection) => Ok(Err(rejection)),
         }
     };
@@ -170,6 +177,7 @@ impl Plan {
             log,
             ownership,
             losses,
+            ..
         } = catalog;
         // Without its jumps, a timestamp seems younger than it is, which only keeps more.
         let clock = log.as_ref().map(|log| log.clock.clone()).unwrap_or_default();

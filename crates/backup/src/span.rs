@@ -47,7 +47,8 @@ pub fn select(span: &Span, selection: &[Span]) -> Option<Span> {
 
 /// Returns true if some key is in both lists of spans.
 pub fn overlap(spans: &[Span], others: &[Span]) -> bool {
-    spans.iter().any(|span| select(span, others).is_some())
+    let meets = |span: &Span, other: &Span| span.family == other.family && clip(span, &other.start, &other.end).is_some();
+    spans.iter().any(|span| others.iter().any(|other| meets(span, other)))
 }
 
 /// Returns true if one of `spans` has all keys of `span`.
@@ -151,6 +152,12 @@ pub fn keyspace_spans(id: u32, range: &KeyRange) -> [Span; 2] {
 
 pub fn of_keyspace(id: u32) -> [Span; 2] {
     keyspace_spans(id, &KeyRange::default())
+}
+
+/// The parts of `spans` outside these keyspaces. The families of API V2 share their regions, so each loses both ranges of a keyspace.
+pub fn without_keyspaces(spans: &[Span], ids: &[u32]) -> Vec<Span> {
+    let subtract = |rest: Vec<Span>, other: Span| Vec::from_iter(rest.iter().flat_map(|part| without(part, &other)));
+    ids.iter().flat_map(|id| of_keyspace(*id)).fold(spans.to_vec(), subtract)
 }
 
 /// The keyspace that has all keys of these spans of API V2, if there is one.

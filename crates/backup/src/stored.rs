@@ -31,6 +31,8 @@ pub struct Entry {
     /// The manifest without its pieces, sections and etcd keys. An incomplete backup has one too, and a finished one in TiKV's
     /// format has none.
     pub header: Option<Manifest>,
+    /// If its manifest is in an archive tier, a time after its snapshot. Nothing else is known about it then.
+    pub archived_before: Option<WallTime>,
     /// Other backups may be below this one. See [`migrate`](crate::migrate).
     pub(crate) may_have_directories: bool,
     /// `broken` then shows a missing data file only after [`Entry::check_sections`].
@@ -141,6 +143,7 @@ impl Entry {
             broken: None,
             directory,
             header: None,
+            archived_before: None,
             is_foreign: false,
             may_have_directories: true,
             has_sections: false,
@@ -173,7 +176,13 @@ impl Entry {
                 (Ok(backup.summary()), checked.err(), Some(backup.manifest))
             }
         };
+        let stamp = match summary {
+            Err(Error::Archived { .. }) => directory.stamp(MANIFEST).await,
+            _ => None,
+        };
         Some(Entry {
+            // Modification times may be whole seconds.
+            archived_before: stamp.map(|stamp| WallTime(stamp.modified().0 + 1000)),
             location: directory.location.clone(),
             summary,
             broken,

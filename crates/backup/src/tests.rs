@@ -18,12 +18,12 @@ const LAYERS: [&[&str]; 12] = [
     &["envelope", "location", "retry", "selection"],
     &["data_file", "directory"],
     &["migrate"],
-    &["ownership", "sections", "tikv"],
+    &["handover", "ownership", "pruning", "sections", "tikv"],
     &["stored"],
     &["increments", "log"],
     &["catalog", "invariants", "sort"],
     &["hold"],
-    &["prune", "remote", "store"],
+    &["copy", "prune", "remote", "store"],
 ];
 
 #[test]

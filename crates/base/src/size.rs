@@ -123,6 +123,17 @@ fn parse_nanos(text: &str) -> Option<u64> {
     }
 }
 
+/// Formats a measured size, such as `1.5GiB`.
+pub fn rounded(bytes: u64) -> String {
+    match bytes.max(1).ilog(1024) {
+        0 => format!("{bytes}B"),
+        power => {
+            let unit = ["KiB", "MiB", "GiB", "TiB", "PiB", "EiB"][power as usize - 1];
+            format!("{:.1}{unit}", bytes as f64 / 1024u64.pow(power) as f64)
+        }
+    }
+}
+
 impl fmt::Display for ByteSize {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (name, factor) = SIZE_UNITS

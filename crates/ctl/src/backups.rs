@@ -2,10 +2,13 @@
 
 mod catalog;
 mod claim;
+mod copy;
 mod log;
 mod prune;
+mod rehearse;
 mod retention;
 pub mod schedule;
+mod source;
 
 use std::cell::RefCell;
 use std::io::Write;
@@ -13,6 +16,7 @@ use std::io::Write;
 use anyhow::{Result, ensure};
 use backup::catalog::Summary;
 use backup::log::Target;
+use backup::stored::Backup;
 use backup::{BackupConfig, Location, ReadOptions, Report};
 use base::{ByteSize, MonoTime, TimeSpan, Ts};
 use client::{Api, Keyspace};
@@ -37,17 +41,20 @@ Examples:
   ferrite ctl backup create --to /mnt/backups/wed --encryption-key-file backup.key
   ferrite ctl backup follow --to /mnt/backups
   ferrite ctl backup schedule create nightly --to offsite --every 24h --continuous --keep 14d
+  ferrite ctl backup list nightly --keyspace shop
   ferrite ctl backup list /mnt/backups
+  ferrite ctl backup rehearse nightly
+  ferrite ctl backup copy nightly --to s3://other-bucket/nightly
   ferrite ctl backup verify /mnt/backups/tue
   ferrite ctl backup prune /mnt/backups --keep 14d --yes
   ferrite ctl restore --from /mnt/backups/tue --dry-run
   ferrite ctl restore --from /mnt/backups/tue
-  ferrite ctl restore --from /mnt/backups --to-time '2026-12-28 14:03:07Z'
+  ferrite ctl restore --from nightly --keyspace shop --to-time '2026-12-28 14:03:07Z'
 
 A URL is a directory that all stores share, or starts with s3://, gs:// or azure://.
 Repeat an interrupted command to resume it. See docs/operate/back-up.md.";
 
-/// Create, continue, schedule, list, verify and prune backups.
+/// Create, continue, schedule, list, verify, rehearse, copy and prune backups.
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub struct BackupArgs {
@@ -63,7 +70,7 @@ impl BackupArgs {
     pub fn uses_cluster(&self) -> bool {
         matches!(
             self.action,
-            Action::Create(_) | Action::Follow(_) | Action::Schedule(_) | Action::Claim(_)
+            Action::Create(_) | Action::Follow(_) | Action::Schedule(_) | Action::Claim(_) | Action::Rehearse(_)
         )
     }
 }
@@ -73,20 +80,27 @@ enum Action {
     Create(CreateArgs),
     Follow(log::FollowArgs),
     Schedule(schedule::ScheduleArgs),
-    /// Describe a backup, or the backups and restorable times of a directory and its schedules; exit code 1 if there are none. Needs no cluster.
+    /// Show what can be restored, of the whole cluster or of --keyspace; exit code 1 if there is nothing.
+    ///
+    /// With a URL, it needs no cluster.
     List {
-        url: String,
+        /// A schedule, a backup or a directory, whose files it reads [default: what the agents have reported for all schedules].
+        #[arg(value_name = "SCHEDULE|URL")]
+        url: Option<String>,
         #[command(flatten)]
         read: ReadArgs,
     },
     /// Check every file of a backup and its bases, of a log, or of a directory of them; exit code 1 if one is bad.
     ///
-    /// It also fails if the latest point cannot be restored. Needs no cluster.
+    /// It also fails if the latest point cannot be restored. With a URL, it needs no cluster.
     Verify {
+        #[arg(value_name = "SCHEDULE|URL")]
         url: String,
         #[command(flatten)]
         read: ReadArgs,
     },
+    Rehearse(rehearse::RehearseArgs),
+    Copy(copy::CopyArgs),
     Prune(prune::PruneArgs),
     Claim(claim::ClaimArgs),
 }
@@ -124,6 +138,9 @@ struct CreateArgs {
     /// Succeed even if the selected keys have no data.
     #[arg(long)]
     allow_empty: bool,
+    /// Succeed if URL already has a finished backup of this cluster, for a job that may run twice with the same URL.
+    #[arg(long, conflicts_with = "format")]
+    allow_existing: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
@@ -140,20 +157,20 @@ enum FormatArg {
 /// backup.
 #[derive(Debug, clap::Args)]
 pub struct RestoreArgs {
-    /// The backup, which may be a raw or transactional one of BR. An incremental one is restored together with its bases.
-    #[arg(long, value_name = "URL")]
+    /// A schedule, a directory of backups, or one backup, which may be a raw or transactional one of BR.
+    #[arg(long, value_name = "SCHEDULE|URL")]
     from: String,
-    /// Restore the state at this time, such as '2026-12-28 14:03:07Z', a TSO timestamp or `latest`. --from is then a directory of
-    /// backups, or the destination of a schedule. `latest` is the newest state of the selected keys, from a log or a backup.
+    /// Restore the state at this time, such as '2026-12-28 14:03:07Z', a TSO timestamp or `latest`, which is the newest state of the
+    /// selected keys. Only one backup needs no time.
     #[arg(long, value_name = "TIME", value_parser = log::parse_time)]
     to_time: Option<Target>,
-    /// Proceed even if `backup list` shows a gap at that time, or an incomplete keyspace. Those keys may then be incomplete.
-    #[arg(long)]
-    allow_gaps: bool,
     #[command(flatten)]
     read: ReadArgs,
     #[command(flatten)]
     keys: SelectionArgs,
+    /// Restore the whole cluster but these keyspaces, which stay as they are.
+    #[arg(long, value_name = "NAME|ID", value_delimiter = ',', conflicts_with_all = ["into_keyspace", "into_prefix"])]
+    except_keyspace: Vec<String>,
     /// Restore into this existing keyspace, next to the live data. --keyspace selects the backup's keyspace.
     #[arg(long, value_name = "NAME|ID")]
     into_keyspace: Option<String>,
@@ -166,30 +183,38 @@ pub struct RestoreArgs {
     /// Delete the existing data in the restored range. For a backup of a whole cluster, that is all data.
     #[arg(long)]
     yes: bool,
-    /// Start from the beginning instead of resuming an interrupted restore.
-    #[arg(long)]
-    restart: bool,
-    /// Restore the keys that have expired since the backup without their expiry, so that they can be read again.
-    #[arg(long)]
-    revive_expired: bool,
-    /// Do not restore grants and quotas, and do not start to enforce grants.
-    #[arg(long)]
-    skip_grants: bool,
-    /// Restore the grants even if another backup in the directory, which may have revoked some, is unreadable.
-    #[arg(long, conflicts_with = "skip_grants")]
-    allow_stale_grants: bool,
-    /// Do not restore placement rules, location labels and the number of replicas.
-    #[arg(long)]
-    skip_rules: bool,
-    /// Restore placement rules even if they lower the number of replicas or cannot be met.
-    #[arg(long, conflicts_with = "skip_rules")]
-    force_rules: bool,
-    /// Proceed even if the data does not seem to fit on the stores' disks.
-    #[arg(long)]
-    skip_space_check: bool,
-    /// Proceed even if the backup has no live pairs for the selected keys, which deletes all of them.
-    #[arg(long)]
-    allow_empty: bool,
+    /// Leave these out.
+    #[arg(long, value_enum, value_name = "PART", value_delimiter = ',')]
+    skip: Vec<Skipped>,
+    /// Proceed although these checks fail. The error of each check names it.
+    #[arg(long, value_enum, value_name = "RISK", value_delimiter = ',')]
+    allow: Vec<Risk>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+enum Skipped {
+    /// Grants and quotas. The cluster does not start to enforce grants.
+    Grants,
+    /// Placement rules, location labels and the number of replicas.
+    Rules,
+    /// The expiry of the keys that have expired since the backup, so that they can be read again.
+    Expiry,
+    /// The progress of an interrupted restore, which starts from the beginning.
+    Progress,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+enum Risk {
+    /// `backup list` shows a gap at that time, or an incomplete keyspace. Those keys may be incomplete.
+    Gaps,
+    /// The backup has no live pairs for the selected keys, so all of them are deleted.
+    Empty,
+    /// Another backup in the directory, which may have revoked some grants, is unreadable.
+    StaleGrants,
+    /// The placement rules lower the number of replicas, or cannot be met.
+    UnsafeRules,
+    /// The data does not seem to fit on the stores' disks.
+    LowSpace,
 }
 
 #[derive(Debug, clap::Args)]
@@ -218,31 +243,44 @@ pub async fn backup(global: &Args, out: &mut Output<impl Write>, args: &BackupAr
             record_failure(global, Work::Log(Log::default()), &args.to, keys, outcome).await
         }
         Action::Schedule(args) => Box::pin(schedule::run(global, out, args)).await,
-        Action::List { url, read } => catalog::list(out, &read.load(url)?).await,
-        Action::Verify { url, read } => catalog::verify(out, &read.load(url)?).await,
+        Action::List { url: None, .. } => Box::pin(catalog::list_schedules(global, out)).await,
+        Action::List { url: Some(url), read } => {
+            let keyspace = keyspace(options(global).api);
+            Box::pin(catalog::list(out, &read.load(global, url).await?, keyspace.as_ref())).await
+        }
+        Action::Verify { url, read } => Box::pin(catalog::verify(out, &read.load(global, url).await?)).await,
+        Action::Rehearse(args) => Box::pin(rehearse::run(global, out, args)).await,
+        Action::Copy(args) => Box::pin(copy::run(global, out, args)).await,
         Action::Claim(args) => Box::pin(claim::run(global, out, args)).await,
         Action::Prune(args) => prune::run(out, args).await,
     }
 }
 
 pub async fn restore(global: &Args, out: &mut Output<impl Write>, args: &RestoreArgs) -> Result<bool> {
-    let (from, read) = args.read.load(&args.from)?;
+    let (from, read) = args.read.load(global, &args.from).await?;
+    let (skips, allows) = (|part| args.skip.contains(&part), |risk| args.allow.contains(&risk));
     let options = RestoreOptions {
         from,
         read,
         to_time: args.to_time,
-        allow_gaps: args.allow_gaps,
+        allow_gaps: allows(Risk::Gaps),
         selection: args.keys.parse(global, out)?,
+        except: args
+            .except_keyspace
+            .iter()
+            .filter_map(|name| keyspace(super::api(Some(name))))
+            .collect(),
+        piece: None,
         destination: args.destination(out)?,
         replace: args.yes,
-        restart: args.restart,
-        revive_expired: args.revive_expired,
-        skip_grants: args.skip_grants,
-        allow_stale_grants: args.allow_stale_grants,
-        skip_rules: args.skip_rules,
-        force_rules: args.force_rules,
-        skip_space_check: args.skip_space_check,
-        allow_empty: args.allow_empty,
+        restart: skips(Skipped::Progress),
+        revive_expired: skips(Skipped::Expiry),
+        skip_grants: skips(Skipped::Grants),
+        allow_stale_grants: allows(Risk::StaleGrants),
+        skip_rules: skips(Skipped::Rules),
+        force_rules: allows(Risk::UnsafeRules),
+        skip_space_check: allows(Risk::LowSpace),
+        allow_empty: allows(Risk::Empty),
     };
     if args.dry_run {
         let cluster = crate::connect_for_job(global).await?;
@@ -301,9 +339,26 @@ async fn create(global: &Args, out: &mut Output<impl Write>, args: &CreateArgs) 
         records_failure: true,
     };
     run_job(global, out, async |cluster, report| {
+        if args.allow_existing
+            && let Some(outcome) = existing(cluster, &options.to).await
+        {
+            return Ok(outcome);
+        }
         recovery::create(cluster, &options, report).await
     })
     .await
+}
+
+/// Whatever else is at `location`, the attempt to write there reports it.
+async fn existing(cluster: &Cluster, location: &Location) -> Option<Outcome> {
+    let summary = Backup::open(location).await.ok()?.summary();
+    (summary.cluster_id == cluster.id()).then(|| Outcome {
+        summary,
+        resumed_files: None,
+        selected_pairs: None,
+        verified_pairs: None,
+        warnings: vec![format!("{location} already contains this backup, so nothing was written")],
+    })
 }
 
 /// Records `outcome` in PD if it is a failure, and returns it.
@@ -412,9 +467,12 @@ impl RestoreArgs {
 }
 
 impl ReadArgs {
-    fn load(&self, url: &str) -> Result<(Location, ReadOptions)> {
-        let ((location, key), api_version) = (self.key.location_to_read(url)?, self.source_api_version);
-        Ok((location, ReadOptions { key, api_version }))
+    async fn load(&self, global: &Args, url: &str) -> Result<(Location, ReadOptions)> {
+        let ((location, read), api_version) = (
+            Box::pin(source::resolve(global, url, &self.key)).await?,
+            self.source_api_version,
+        );
+        Ok((location, ReadOptions { api_version, ..read }))
     }
 }
 

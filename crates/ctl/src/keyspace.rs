@@ -1,16 +1,16 @@
-//! `keyspace`: lists, creates, disables and removes the named keyspaces of API V2, and sets their quotas.
+//! `keyspace`: lists, creates, disables, removes and undeletes the named keyspaces of API V2, and sets their quotas.
 
 use std::io::Write;
 
 use anyhow::ensure;
-use base::{ByteSize, TimeSpan};
+use base::{ByteSize, TimeSpan, WallTime};
 use proto::ferrite_pd::{KeyspacesRequest, MakeKeyspaceRequest};
 use proto::ferrite_tenant::change::Kind;
-use proto::ferrite_tenant::{Priority, SetQuota, SetState, Usage};
+use proto::ferrite_tenant::{Priority, RemoveKeyspace, SetQuota, SetState, Usage};
 use proto::keyspacepb::{KeyspaceMeta, KeyspaceState};
 use serde_json::Value;
 
-use super::output::{Field, Output, size};
+use super::output::{Field, Output, clock_time, size};
 use super::schedule::asked;
 use crate::tenants::Link;
 use crate::{Args, connect};
@@ -25,11 +25,12 @@ Examples:
   ferrite ctl keyspace quota log --gc-life-time 10m --priority low
   ferrite ctl keyspace usage
   ferrite ctl keyspace disable shop
-  ferrite ctl keyspace remove shop --yes";
+  ferrite ctl keyspace remove shop --yes
+  ferrite ctl keyspace undelete shop           within 24 hours";
 
 const PRIORITIES: [(&str, Priority); 3] = [("low", Priority::Low), ("medium", Priority::Medium), ("high", Priority::High)];
 
-/// List, create, limit, disable or remove keyspaces (API V2).
+/// List, create, limit, disable, remove or undelete keyspaces (API V2).
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub struct KeyspaceArgs {
@@ -73,14 +74,22 @@ enum Action {
     Disable { name: String },
     /// Serve a disabled keyspace again.
     Enable { name: String },
-    /// Destroy the data and the grants of a disabled keyspace. Its name and id cannot be used again.
+    /// Remove a disabled keyspace. After a grace period, its data and grants are erased, and its name and id cannot be used again.
     #[command(alias = "delete")]
     Remove {
         name: String,
         /// Confirm the removal.
         #[arg(long, required = true)]
         yes: bool,
+        /// How long `keyspace undelete` can bring it back. The cluster's downtime does not count.
+        #[arg(long, value_name = "SPAN", default_value = "24h", value_parser = str::parse::<TimeSpan>)]
+        grace: TimeSpan,
+        /// Erase it at once, so that only a backup can bring it back.
+        #[arg(long, conflicts_with = "grace")]
+        erase_now: bool,
     },
+    /// Bring a removed keyspace back with its data, grants and quotas, and enable it.
+    Undelete { name: String },
 }
 
 /// Runs `keyspace`.
@@ -108,7 +117,10 @@ pub async fn run(args: &Args, out: &mut Output<impl Write>, keyspace: &KeyspaceA
         }
         Action::Disable { name } => return set_state(args, name, KeyspaceState::Disabled).await,
         Action::Enable { name } => _ = set_state(args, name, KeyspaceState::Enabled).await?,
-        Action::Remove { name, .. } => delete(args, name).await?,
+        Action::Remove {
+            name, grace, erase_now, ..
+        } => remove(args, name, (!erase_now).then_some(*grace)).await?,
+        Action::Undelete { name } => undelete(args, name).await?,
     }
     Ok(true)
 }
@@ -173,7 +185,7 @@ async fn set_state(args: &Args, name: &str, state: KeyspaceState) -> anyhow::Res
     Ok(!link.is_node_cut_off)
 }
 
-async fn delete(args: &Args, name: &str) -> anyhow::Result<()> {
+async fn remove(args: &Args, name: &str, grace: Option<TimeSpan>) -> anyhow::Result<()> {
     let mut link = Link::connect(args).await?;
     let keyspace = link.keyspace(name).await?;
     ensure!(
@@ -181,12 +193,37 @@ async fn delete(args: &Args, name: &str) -> anyhow::Result<()> {
         "keyspace `{0}` is enabled: run `ferrite ctl keyspace disable {0}` first, and check that nothing needs it",
         keyspace.name
     );
+    if let Some(grace) = grace.filter(|_| keyspace.state() == KeyspaceState::Disabled) {
+        let (keyspace, grace_seconds) = (keyspace.id, grace.0.as_secs());
+        link.change(Kind::RemoveKeyspace(RemoveKeyspace { keyspace, grace_seconds }))
+            .await?;
+        if let Some(time) = erase_time(&link.keyspace(name).await?) {
+            eprintln!("the data is erased after {time}; until then, `ferrite ctl keyspace undelete {name}` brings it back");
+        }
+        return Ok(());
+    }
     for state in [KeyspaceState::Archived, KeyspaceState::Tombstone] {
         if keyspace.state() < state {
             link.change(state_change(keyspace.id, state)).await?;
         }
     }
     Ok(())
+}
+
+async fn undelete(args: &Args, name: &str) -> anyhow::Result<()> {
+    let mut link = Link::connect(args).await?;
+    let keyspace = link.keyspace(name).await?;
+    ensure!(
+        keyspace.state() <= KeyspaceState::Disabled,
+        "keyspace `{}` was erased: restore a backup of it with --into-keyspace; see docs/operate/restore-to-a-time.md",
+        keyspace.name
+    );
+    link.change(state_change(keyspace.id, KeyspaceState::Enabled)).await?;
+    Ok(())
+}
+
+fn erase_time(keyspace: &KeyspaceMeta) -> Option<String> {
+    Some(clock_time(WallTime(keyspace.erase_seconds()?.saturating_mul(1000))))
 }
 
 fn state_change(keyspace: u32, state: KeyspaceState) -> Kind {
@@ -198,7 +235,7 @@ fn fields(keyspace: &KeyspaceMeta) -> Vec<Field> {
     vec![
         ("id", keyspace.id.into()),
         ("name", keyspace.name.clone().into()),
-        ("state", keyspace.state().as_str_name().to_lowercase().into()),
+        ("state", keyspace.state_name().into()),
     ]
 }
 

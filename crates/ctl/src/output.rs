@@ -3,7 +3,7 @@
 use std::io::{self, Write};
 
 use base::WallTime;
-pub use recovery::text::size;
+pub use base::size::rounded as size;
 use serde_json::{Map, Value};
 
 use super::text::Form;

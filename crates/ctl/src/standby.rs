@@ -44,6 +44,9 @@ enum Action {
         /// The name of the standby in `ferrite ctl backup schedule`.
         #[arg(long, default_value = "standby")]
         name: String,
+        /// Confirm that this cluster loses the data that the source lacks, as an old primary does after a failover.
+        #[arg(long)]
+        yes: bool,
     },
     Follow(follow::FollowArgs),
     Compare(follow::CompareArgs),
@@ -54,7 +57,7 @@ enum Action {
 pub async fn run(global: &Args, out: &mut Output<impl Write>, args: &StandbyArgs) -> Result<bool> {
     match args.action.as_ref().unwrap_or(&Action::Status) {
         Action::Status => Box::pin(status::run(global, out)).await,
-        Action::Start { source, name } => Box::pin(create_standby(global, name, source)).await.map(|()| true),
+        Action::Start { source, name, yes } => Box::pin(create_standby(global, name, source, *yes)).await.map(|()| true),
         Action::Follow(args) => Box::pin(args.run(global, out)).await,
         Action::Compare(args) => Box::pin(args.run(global, out)).await,
         Action::SwitchOver(args) => Box::pin(switch_over::run(global, out, args)).await,

@@ -6,7 +6,10 @@ use std::time::Duration;
 use anyhow::Context;
 use base::MonoTime;
 use dashboard::{Client, Repair, Severity, Summary, Verdict};
+use pd::backups::{HIDDEN, without_keys};
 use pd::role::Role;
+use recovery::lease;
+use recovery::schedules::Link;
 use serde_json::json;
 
 use super::Args;
@@ -16,7 +19,10 @@ const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
 /// Returns true if the cluster is healthy. It uses no database client, which would require a PD leader.
 pub async fn run(args: &Args, out: &mut Output<impl Write>) -> anyhow::Result<bool> {
-    let (_, summary) = fetch(args).await?;
+    let (_, mut summary) = fetch(args).await?;
+    if summary.health.reasons.iter().any(|reason| reason.message.contains(HIDDEN)) {
+        let _only_for_admins = tokio::time::timeout(args.timeout.0, Box::pin(reveal_keys(args, &mut summary))).await;
+    }
     let health = &summary.health;
     let mut fields = vec![("verdict", json!(health.verdict))];
     if args.json || args.plain_json {
@@ -31,6 +37,7 @@ pub async fn run(args: &Args, out: &mut Output<impl Write>) -> anyhow::Result<bo
             ("zones", json!(summary.zones)),
             ("repair", json!(summary.repair)),
             ("role", json!(summary.role)),
+            ("rehearsals", json!(summary.rehearsals)),
         ]);
     } else {
         if let Some(role) = summary.role.as_deref().filter(|role| *role != Role::Primary.name()) {
@@ -54,6 +61,7 @@ pub async fn run(args: &Args, out: &mut Output<impl Write>) -> anyhow::Result<bo
             let text = format!("{}: {}", zone.name, zone.outcome);
             fields.push(("zone", json!(text.replace(char::is_control, " "))));
         }
+        fields.extend(summary.rehearsals.iter().map(|text| ("rehearsal", json!(text))));
         for reason in &health.reasons {
             let since = reason.since_ms.filter(|_| reason.severity != Severity::Notice);
             let since = since.and_then(|ms| jiff::Timestamp::from_second((ms / 1000) as i64).ok());
@@ -64,6 +72,22 @@ pub async fn run(args: &Args, out: &mut Output<impl Write>) -> anyhow::Result<bo
     }
     out.card(fields)?;
     Ok(health.verdict == Verdict::Healthy)
+}
+
+/// The status is also logged and shown in browsers, so PD hides the keys in it. An admin gets them from the jobs' records.
+async fn reveal_keys(args: &Args, summary: &mut Summary) -> anyhow::Result<()> {
+    let link = Link::connect(&crate::site(args)).await?;
+    for job in lease::list(&link.connections)
+        .await?
+        .running
+        .iter()
+        .filter(|job| !job.retrying.is_empty())
+    {
+        for reason in &mut summary.health.reasons {
+            reason.message = reason.message.replace(&without_keys(&job.retrying), &job.retrying);
+        }
+    }
+    Ok(())
 }
 
 /// Waits until the timeout for a cluster that is still starting.

@@ -5,7 +5,8 @@ use std::io::Write;
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, ensure};
-use client::{Api, ClientOptions, RawClient};
+use base::level::gates;
+use client::{Api, ClientOptions, Pd, RawClient};
 use proto::ferrite_tenant::change::Kind;
 use proto::ferrite_tenant::grant::Scope;
 use proto::ferrite_tenant::tenants_client::TenantsClient;
@@ -98,6 +99,7 @@ struct Prefixes {
 /// A connection to the PD leader.
 pub(crate) struct Link {
     client: TenantsClient<Channel>,
+    pd: Pd,
     cluster_id: u64,
     timeout: Duration,
     ignores_role: bool,
@@ -207,6 +209,7 @@ impl Link {
         let channel = channel.with_context(|| format!("connect to the leader at {url}"))?;
         Ok(Link {
             client: TenantsClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX),
+            pd: pd.clone(),
             cluster_id: pd.cluster_id(),
             timeout: args.timeout.0,
             ignores_role: args.ignore_role,
@@ -226,6 +229,10 @@ impl Link {
 
     /// Applies a change. Returns false, after a warning, if a node has not confirmed it.
     pub async fn change(&mut self, kind: Kind) -> anyhow::Result<bool> {
+        if matches!(kind, Kind::RemoveKeyspace(_)) {
+            let allowed = self.pd.cluster_level().await?.require(gates::KEYSPACE_GRACE);
+            allowed.map_err(|error| anyhow!("{error}; to do without it, pass --erase-now"))?;
+        }
         let request = ChangeRequest {
             ignores_role: Some(self.ignores_role),
             cluster_id: self.cluster_id,

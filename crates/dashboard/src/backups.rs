@@ -101,7 +101,7 @@ fn schedule(schedule: &Schedule, summary: Summary, now_ms: u64) -> Value {
         "keep_ms": nonzero(spec.keep_ms),
         "is_encrypted": schedule.place.as_ref().is_some_and(|place| !place.key_fingerprint.is_empty()),
         "last_backup_ms": nonzero(schedule.backup_snapshot_ms),
-        "next_backup_ms": (!spec.is_standby && !schedule.is_paused).then(|| due_ms(schedule, now_ms)),
+        "next_backup_ms": (!spec.is_standby && !schedule.is_paused && !schedule.is_dormant()).then(|| due_ms(schedule, now_ms)),
         "listed_ms": schedule.catalog.as_ref().map(|catalog| catalog.listed_ms),
         "problems": summary.problems,
     })

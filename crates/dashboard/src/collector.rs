@@ -63,6 +63,9 @@ pub struct Summary {
     pub repair: Repair,
     /// `primary`, `standby` or `fenced`, once a PD leader has reported it.
     pub role: Option<String>,
+    /// The latest rehearsal of each schedule, in words.
+    #[serde(default)]
+    pub rehearsals: Vec<String>,
 }
 
 impl Summary {
@@ -221,6 +224,7 @@ impl Cluster {
         let stores = &self.topology.stores;
         Summary {
             role: self.topology.jobs.role.clone(),
+            rehearsals: self.topology.jobs.rehearsals.clone(),
             health: self.health(),
             members: self.members.iter().map(|member| member.address.clone()).collect(),
             members_up: self.members.iter().filter(|member| self.runs(&member.address)).count(),

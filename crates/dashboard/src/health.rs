@@ -184,3 +184,9 @@ impl Finding {
         }
     }
 }
+
+/// Formats a Unix time for a message.
+pub(crate) fn format_time(seconds: u64) -> String {
+    let time = jiff::Timestamp::from_second(seconds.try_into().unwrap_or(i64::MAX));
+    time.unwrap_or(jiff::Timestamp::MAX).to_string()
+}

@@ -2,17 +2,17 @@
 
 use std::collections::BTreeSet;
 
-use base::{ClockMap, WallTime};
+use base::{ClockMap, TimeSpan, WallTime, size};
 use pd::Handle;
 use pd::backups::{ProblemKind, problems};
 use pd::jobs::{self as record, Jobs, Kind};
 use pd::role::{Reason, ReasonKind, Role, Roles};
 use pd_server::jobs::LAG_MAX;
 use pd_server::service::clock_map;
-use proto::ferrite_agent::Backups;
+use proto::ferrite_agent::{Backups, Schedule, TaskKind};
 use serde::{Deserialize, Serialize};
 
-use crate::health::{Condition, Finding};
+use crate::health::{Condition, Finding, format_time};
 
 /// Of the running and of the unfinished jobs, and of each condition of the backups.
 const JOBS_MAX: usize = 10;
@@ -30,6 +30,8 @@ pub struct JobsView {
     /// The role of the cluster.
     pub role: Option<String>,
     roles: Vec<Problem>,
+    /// The latest result of each schedule, in words.
+    pub rehearsals: Vec<String>,
 }
 
 /// A failed backup command, a problem of the schedules, or keys that are not a primary.
@@ -98,12 +100,13 @@ impl JobsView {
             backup_age_ms_max: backups.schedules.iter().filter_map(pd::backups::age_ms_max).min(),
             backups: failed_commands(&jobs.failed)
                 .into_iter()
-                .chain(schedule_problems(backups, now))
+                .chain(schedule_problems(backups, jobs, now))
                 .collect(),
             role: Some(roles.of_cluster().name().to_owned()),
             roles: (roles.reasons().into_iter().map(Problem::of_role))
                 .chain(incomplete_keyspaces(&roles))
                 .collect(),
+            rehearsals: backups.schedules.iter().filter_map(rehearsal).take(JOBS_MAX).collect(),
             running,
             unfinished: jobs.unfinished.iter().filter(is_abandoned).take(JOBS_MAX).map(view).collect(),
         }
@@ -127,7 +130,7 @@ impl JobsView {
             .map(Job::while_unfinished)
             .chain(self.running.iter().filter_map(Job::while_retrying))
             .chain(running.map(Job::while_running))
-            .chain(self.backups.iter().chain(&self.roles).filter_map(Problem::finding));
+            .chain(self.backups.iter().chain(&self.roles).map(Problem::finding));
         // A standby has a job for each kind of data.
         let mut seen = BTreeSet::new();
         all.filter(move |finding| seen.insert((finding.condition, finding.text.clone(), finding.action.clone())))
@@ -150,12 +153,13 @@ impl Problem {
         Problem::new(condition, reason.message, Some(reason.action))
     }
 
-    fn finding(&self) -> Option<Finding> {
-        let condition = Condition::ALL.iter().find(|condition| condition.code() == self.code)?;
-        Some(Finding {
+    /// A leader of another release may have another code.
+    fn finding(&self) -> Finding {
+        let condition = Condition::ALL.iter().find(|condition| condition.code() == self.code);
+        Finding {
             action: self.action.clone(),
-            ..Finding::with_message(*condition, self.message.clone())
-        })
+            ..Finding::with_message(*condition.unwrap_or(&Condition::RecoveryPointOld), self.message.clone())
+        }
     }
 }
 
@@ -168,9 +172,12 @@ impl Job {
     fn while_unfinished(&self) -> Finding {
         let Job { id, kind, .. } = self;
         let (condition, message) = if self.is(Kind::Log) {
-            (Condition::JobLagging, "A continuous backup has stopped".to_owned())
+            (Condition::RecoveryPointOld, "A continuous backup has stopped".to_owned())
         } else if self.is(Kind::Standby) {
-            (Condition::JobLagging, "A standby has stopped following its source".to_owned())
+            (
+                Condition::RecoveryPointOld,
+                "A standby has stopped following its source".to_owned(),
+            )
         } else {
             let message = format!("A {kind} job is unfinished, so its keys are only partly written");
             (Condition::JobUnfinished, message)
@@ -196,14 +203,28 @@ impl Job {
     fn while_retrying(&self) -> Option<Finding> {
         let Job { id, kind, retrying, .. } = self;
         let message = format!("The {kind} job {id} is retrying after an error: {retrying}");
-        (!retrying.is_empty()).then(|| Finding::with_message(Condition::JobRetrying, message))
+        let is_follower = Kind::FOLLOWERS.into_iter().any(|kind| self.is(kind));
+        let condition = if is_follower {
+            Condition::RecoveryPointOld
+        } else {
+            Condition::JobUnfinished
+        };
+        (!retrying.is_empty()).then(|| Finding {
+            action: Some(
+                "Fix the cause. Its command is still running, and continues by itself. See `ferrite ctl job`.".to_owned(),
+            ),
+            ..Finding::with_message(condition, message)
+        })
     }
 
     fn while_running(&self) -> Finding {
         let kind = &self.kind;
         if self.is_lagging {
             let message = format!("A {kind} job is more than {} minutes behind", LAG_MAX.as_secs() / 60);
-            return Finding::with_message(Condition::JobLagging, message);
+            return Finding {
+                action: Some("Read the output of its command. See `ferrite ctl job`.".to_owned()),
+                ..Finding::with_message(Condition::RecoveryPointOld, message)
+            };
         }
         Finding {
             // It does not write to the cluster, so clients need not keep away.
@@ -233,46 +254,87 @@ fn failed_commands(failed: &[record::Job]) -> Option<Problem> {
         };
         let action =
             format!("Fix the cause and repeat its command, or run `ferrite ctl job remove {id}`. See `ferrite ctl job`.");
-        Problem::new(Condition::BackupFailed, message, Some(action))
+        Problem::new(Condition::RecoveryPointOld, message, Some(action))
     })
 }
 
-fn schedule_problems(backups: &Backups, now: WallTime) -> Vec<Problem> {
+fn schedule_problems(backups: &Backups, jobs: &Jobs, now: WallTime) -> Vec<Problem> {
     if backups.schedules.is_empty() && !backups.agents.is_empty() {
-        return vec![Problem::new(
-            Condition::AgentsIdle,
-            Condition::AgentsIdle.title().to_owned(),
-            None,
-        )];
+        let message = "Agents are running, but there is no backup schedule";
+        let action = "Run `ferrite ctl backup schedule create`, or stop the agents. A restored cluster and a rebuilt PD have no schedules.";
+        return vec![Problem::new(Condition::RecoveryPointOld, message.into(), Some(action.into()))];
     }
-    let mut found = Vec::<Problem>::new();
+    let mut found = Vec::<(ProblemKind, Problem)>::new();
     for schedule in &backups.schedules {
         let name = &schedule.name;
-        let resume = format!("Run `ferrite ctl backup schedule resume {name}`, or remove the schedule.");
-        let retry = format!(
-            "Fix the cause. The agents try again by themselves, or at once after `ferrite ctl backup schedule run {name}`."
-        );
+        let is_reported = |job: &record::Job| job.belongs_to(schedule) && !job.retrying.is_empty();
+        if schedule.is_dormant() && Roles::of(jobs).of_cluster() == Role::Primary {
+            let message = format!("Schedule {name} waits for a promotion, but this cluster is no longer a standby");
+            let action = "Remove the schedule, and create one of another name.".to_owned();
+            found.push((
+                ProblemKind::Overdue,
+                Problem::new(Condition::RecoveryPointOld, message, Some(action)),
+            ));
+        }
         for problem in problems(schedule, &backups.agents, now.0) {
-            let (condition, action) = match problem.kind {
-                ProblemKind::Moved => (Condition::ClusterMoved, None),
-                ProblemKind::Failed => (
-                    Condition::BackupFailed,
-                    Some(if schedule.is_paused { &resume } else { &retry }),
-                ),
-                ProblemKind::Overdue => (Condition::BackupOverdue, schedule.is_paused.then_some(&resume)),
-                ProblemKind::NoAgent => (Condition::AgentMissing, None),
-                ProblemKind::AgentDiffers => (Condition::AgentsDisagree, None),
+            let condition = match (problem.kind, problem.task) {
+                (ProblemKind::HeldUp, _) if jobs.running.iter().any(is_reported) => continue,
+                (ProblemKind::Moved, _) => Condition::ClusterMoved,
+                (_, Some(TaskKind::Rehearsal)) => Condition::RehearsalFailed,
+                _ => Condition::RecoveryPointOld,
             };
-            if found.iter().filter(|known| known.code == condition.code()).count() < JOBS_MAX {
-                found.push(Problem::new(
-                    condition,
-                    format!("Schedule {name}: {}", problem.text),
-                    action.cloned(),
-                ));
+            if found.iter().filter(|(kind, _)| *kind == problem.kind).count() < JOBS_MAX {
+                let message = format!("Schedule {name}: {}", problem.text);
+                found.push((problem.kind, Problem::new(condition, message, action(schedule, problem.kind))));
             }
         }
     }
-    found
+    found.into_iter().map(|(_, problem)| problem).collect()
+}
+
+fn action(schedule: &Schedule, problem: ProblemKind) -> Option<String> {
+    let name = &schedule.name;
+    Some(match problem {
+        ProblemKind::Moved => return None,
+        ProblemKind::Failed | ProblemKind::Overdue if schedule.is_paused => {
+            format!("Run `ferrite ctl backup schedule resume {name}`, or remove the schedule.")
+        }
+        ProblemKind::Failed => {
+            format!(
+                "Fix the cause. The agents try again by themselves, or at once after `ferrite ctl backup schedule run {name}`."
+            )
+        }
+        ProblemKind::HeldUp => "Fix the cause. The task continues by itself.".to_owned(),
+        ProblemKind::Overdue => "Start an agent, or fix its failures. If the agents are busy, add one or raise --every. \
+                                 See `ferrite ctl backup schedule`."
+            .to_owned(),
+        ProblemKind::NoAgent => {
+            "Start `ferrite agent` with that name in its configuration. See `ferrite ctl backup schedule agents`.".to_owned()
+        }
+        ProblemKind::AgentDiffers => {
+            "Correct that agent's configuration, and restart it. To change the location or the key, replace the schedule."
+                .to_owned()
+        }
+    })
+}
+
+fn rehearsal(schedule: &Schedule) -> Option<String> {
+    let last = schedule.rehearsal.as_ref().filter(|_| !schedule.is_dormant())?;
+    let speed = last.bytes.saturating_mul(1000) / last.restore_ms.max(1);
+    Some(format!(
+        "{}: at {}, restored {} of {} at {}/s, and compared {} of its {} pairs with the cluster. A full restore takes about {}",
+        schedule.name,
+        format_time(last.ended_ms / 1000),
+        size::rounded(last.bytes),
+        size::rounded(last.total_bytes),
+        size::rounded(speed),
+        last.compared_pairs,
+        last.pairs,
+        TimeSpan::millis(
+            last.estimate_ms
+                .next_multiple_of(if last.estimate_ms > 120_000 { 60_000 } else { 1000 })
+        ),
+    ))
 }
 
 /// Returns true if `running` repeats the command of `unfinished`, or promotes it. It replaces that record only once it begins.
@@ -313,7 +375,7 @@ mod tests {
         let mut running = vec![log("1", "a", ""); JOBS_MAX];
         running.push(log("2", "b", r#"403 at "secret""#));
         let found = findings(running, Vec::new());
-        assert_eq!((found[0].condition, &found[0].action), (Condition::JobRetrying, &None));
+        assert_eq!(found[0].condition, Condition::RecoveryPointOld);
         assert!(found[0].text.ends_with("job 2 is retrying after an error: 403 at <hidden>"));
     }
 

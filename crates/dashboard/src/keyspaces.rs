@@ -7,6 +7,7 @@ use std::sync::Arc;
 use axum::Json;
 use axum::extract::State;
 use axum::http::Extensions;
+use base::size;
 use net::tenants::Caller;
 use proto::ferrite_tenant::grant::Scope;
 use proto::ferrite_tenant::{Access, DescribeResponse, Enforcement, Usage};
@@ -14,6 +15,7 @@ use proto::keyspacepb::{KeyspaceMeta, KeyspaceState};
 use serde::Serialize;
 use serde_json::Value;
 
+use crate::health::format_time;
 use crate::{Collector, Error, client};
 
 /// Followers forward the paths below `/pd/` to the leader.
@@ -21,6 +23,8 @@ pub const LEADER_PATH: &str = "/pd/api/dashboard/keyspaces";
 pub const NAMES_LEADER_PATH: &str = "/pd/api/dashboard/keyspace-names";
 /// The page shows this many of the largest keyspaces, and as many prefix grants.
 const ROWS_MAX: usize = 500;
+/// The status names this many removed keyspaces.
+const REMOVED_MAX: usize = 5;
 
 #[derive(Serialize)]
 pub struct Keyspaces {
@@ -89,6 +93,24 @@ pub async fn full(pd: &pd::Handle) -> Result<Vec<String>, pd::Error> {
     Ok(full.into_iter().map(|keyspace| keyspace.name).collect())
 }
 
+/// Describes the largest keyspaces that are in their grace period. Fails on a follower.
+pub async fn removed(pd: &pd::Handle) -> Result<Vec<String>, pd::Error> {
+    let described = pd_server::tenants::removed(pd).await?;
+    let mut removed = Vec::from_iter(described.keyspaces.iter().zip(&described.usage));
+    removed.sort_by_key(|(_, usage)| Reverse(usage.space_bytes));
+    let rest = removed.split_off(removed.len().min(REMOVED_MAX));
+    let mut lines = Vec::from_iter(removed.into_iter().map(|(keyspace, usage)| {
+        let (size, time) = (
+            size::rounded(usage.space_bytes),
+            format_time(keyspace.erase_seconds().unwrap_or_default()),
+        );
+        format!("{} holds {size} per replica, and is erased after {time}", keyspace.name)
+    }));
+    let bytes = size::rounded(rest.iter().map(|(_, usage)| usage.space_bytes).sum());
+    lines.extend((!rest.is_empty()).then(|| format!("{} more hold {bytes} per replica", rest.len())));
+    Ok(lines)
+}
+
 fn summarize(described: DescribeResponse) -> Keyspaces {
     let policy = described.policy.unwrap_or_default();
     let (mut holders, mut prefix_grants) = (BTreeMap::<u32, Vec<Holder>>::new(), Vec::new());
@@ -113,7 +135,7 @@ fn summarize(described: DescribeResponse) -> Keyspaces {
         let grants = holders.remove(&keyspace.id).unwrap_or_default();
         Keyspace {
             id: keyspace.id,
-            state: keyspace.state().as_str_name().to_lowercase(),
+            state: keyspace.state_name(),
             name: keyspace.name,
             space_bytes: usage.space_bytes,
             space_quota: quota.map(|quota| quota.space_bytes).filter(|bytes| *bytes > 0),

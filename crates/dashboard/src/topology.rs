@@ -61,6 +61,8 @@ pub struct Topology {
     pub etcd_bytes: usize,
     /// The names of the keyspaces that have reached their space quota.
     pub full_keyspaces: Vec<String>,
+    /// A clause for each keyspace that is in its grace period.
+    pub removed_keyspaces: Vec<String>,
     /// The ids of the sending and the receiving store.
     pub broken_links: Vec<(u64, u64)>,
     pub zones: Zones,
@@ -249,6 +251,7 @@ impl Reader {
             has_single_replica,
             etcd_bytes: etcd_bytes(pd).await?,
             full_keyspaces: keyspaces::full(pd).await?,
+            removed_keyspaces: keyspaces::removed(pd).await?,
             broken_links: links.confirmed.iter().collect(),
             zones: survey.zones.into(),
             repair: pd_server::health::repair_progress(pd).await?.into(),

@@ -63,7 +63,8 @@ pub async fn run(args: AgentArgs) -> Result<ExitCode> {
         }
         return Ok(ExitCode::from(u8::from(checked.is_err())));
     }
-    let (agent, config) = checked?;
+    let (mut agent, config) = checked?;
+    agent.config_file = std::path::absolute(&args.config)?.to_string_lossy().into_owned();
     base::log::init("info", config.agent.log_format).map_err(anyhow::Error::msg)?;
     let outcome = if agent.places.is_empty() {
         tracing::warn!("the agent has no destination, so it takes no backups; add one, and restart it");

@@ -5,12 +5,12 @@ use std::sync::Arc;
 use base::{ClockMap, WallTime};
 use pd::backups::{assignments, problems};
 use pd::jobs::{self, Jobs};
-use pd::role::Roles;
+use pd::role::{Entry, Extent, Role, Roles};
 use pd::{Handle, Reply, Request};
 use proto::ferrite_agent::backup_schedules_server::{BackupSchedules, BackupSchedulesServer};
 use proto::ferrite_agent::change::Kind;
 use proto::ferrite_agent::{
-    Agent, Assignments, Backups, ClaimRequest, Done, EditRequest, ListRequest, ListResponse, ReportRequest, Schedule,
+    Agent, Assignments, Backups, ClaimRequest, Done, EditRequest, ListRequest, ListResponse, ReportRequest, Schedule, edit,
 };
 use tonic::{Request as Call, Response, Status};
 
@@ -57,11 +57,19 @@ impl Summary {
             (!spec.is_standby && schedule.backup_started_ms == 0) || ((spec.is_standby || spec.is_continuous) && !is_following);
         let state = match found.first() {
             _ if schedule.is_paused => "paused",
+            _ if schedule.is_dormant() => "follows-primary",
             Some((state, _)) => state,
             None if spec.is_continuous && Roles::of(jobs).suspends_log(spec.keyspace_id) => "log-suspended",
             None if is_starting => "starting",
             None => "ok",
         };
+        if schedule.is_dormant() && agents.iter().all(|agent| agent.place_of(schedule).is_none()) {
+            let text = format!(
+                "it cannot continue here after a promotion, because no agent has the destination {}",
+                spec.place
+            );
+            found.push((state, text));
+        }
         Summary {
             state,
             problems: found.into_iter().map(|(_, text)| text).collect(),
@@ -89,6 +97,20 @@ impl BackupSchedules for ScheduleService {
 
     async fn edit(&self, call: Call<EditRequest>) -> Result<Response<Done>, Status> {
         let EditRequest { cluster_id, edit } = call.into_inner();
+        if let Some(edit::Kind::Inherit(_)) = edit.as_ref().and_then(|edit| edit.kind.as_ref()) {
+            // A follower that was paused must not stop the schedules of a cluster that has been promoted since.
+            let jobs = crate::jobs::read(&self.0).await.map_err(to_status)?;
+            let is_promoting = jobs
+                .running
+                .iter()
+                .chain(&jobs.unfinished)
+                .any(|job| job.kind() == jobs::Kind::Promotion);
+            let roles = Roles::of(&jobs);
+            let is_standby = |entry: &Entry| entry.role == Role::Standby && entry.extent == Extent::Cluster;
+            if is_promoting || !roles.entries().iter().any(is_standby) {
+                return Err(Status::invalid_argument("only a standby inherits schedules"));
+            }
+        }
         self.serve(cluster_id, Request::ChangeBackups(Kind::Edit(edit.unwrap_or_default())))
             .await?;
         Ok(Response::new(Done {}))

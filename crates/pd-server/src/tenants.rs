@@ -32,6 +32,7 @@ const CONFIRM_TIMEOUT: Duration = Duration::from_secs(10);
 /// A node that has not confirmed by then is also asked through this many stores, because only the link to it may be broken.
 const RELAY_AFTER: Duration = Duration::from_secs(2);
 const RELAYS_MAX: usize = 3;
+const ERASE_INTERVAL: Duration = Duration::from_secs(2);
 
 struct TenantService {
     handle: Handle,
@@ -80,6 +81,28 @@ pub async fn full(handle: &Handle, limit: usize) -> Result<Vec<KeyspaceMeta>, pd
         .map(keyspaces)
 }
 
+/// Returns the keyspaces that are in their grace period, and their usage.
+pub async fn removed(handle: &Handle) -> Result<DescribeResponse, pd::Error> {
+    read(handle, TenantRequest::Removed).await
+}
+
+/// Erases the removed keyspaces whose grace period has ended, while this member leads. Runs until aborted.
+pub async fn erase_removed(handle: Handle) {
+    loop {
+        runtime::sleep(ERASE_INTERVAL).await;
+        if check_is_leader(&handle).is_err() {
+            continue;
+        }
+        let erasable = ask(&handle, Request::Tenants(TenantRequest::Erasable)).await;
+        for KeyspaceMeta { id, name, .. } in erasable.map(keyspaces).unwrap_or_default() {
+            // A standby waits for its primary, and any cluster for the jobs on the keyspace.
+            if change(&handle, Kind::EraseKeyspace(id)).await.is_ok() {
+                tracing::info!(id, name, "erasing a removed keyspace, whose grace period has ended");
+            }
+        }
+    }
+}
+
 /// Creates a keyspace for an admin, if the cluster's role allows it.
 pub(crate) async fn create_keyspace(handle: &Handle, command: CreateKeyspace) -> Result<Reply, pd::Error> {
     roles(handle).await?.check_new_keyspace()?;
@@ -104,6 +127,7 @@ async fn check_change(handle: &Handle, kind: &Kind) -> Result<(), pd::Error> {
     Roles::of(&jobs).check_change(kind, handle.cluster().0, &handle.status().tenants)?;
     match kind {
         Kind::SetState(change) if change.state() == KeyspaceState::Archived => jobs.check_removal(change.keyspace),
+        Kind::RemoveKeyspace(RemoveKeyspace { keyspace, .. }) | Kind::EraseKeyspace(keyspace) => jobs.check_removal(*keyspace),
         _ => Ok(()),
     }
 }
@@ -305,6 +329,12 @@ fn starts_enforcement(change: &Kind, current: Enforcement) -> bool {
         Kind::Adopt(Adoption { policy, .. }) => {
             current == Enforcement::Unset && policy.as_ref().is_some_and(|saved| saved.enforcement() == Enforcement::On)
         }
-        Kind::Revoke(_) | Kind::RevokeCertificates(_) | Kind::SetQuota(_) | Kind::SetState(_) | Kind::PatchConfig(_) => false,
+        Kind::Revoke(_)
+        | Kind::RevokeCertificates(_)
+        | Kind::SetQuota(_)
+        | Kind::SetState(_)
+        | Kind::PatchConfig(_)
+        | Kind::RemoveKeyspace(_)
+        | Kind::EraseKeyspace(_) => false,
     }
 }

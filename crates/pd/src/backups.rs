@@ -1,7 +1,7 @@
 //! Backup schedules: which of their tasks are due, which agent runs each, and what the results are.
 //!
-//! A schedule has up to three *tasks*: its backup, its prune, and a *follower*, which is a log or a standby. An agent's heartbeat
-//! claims the tasks that are due. Each claim is a *run*: a process that sends heartbeats of its own, and then its result.
+//! A schedule has up to four *tasks*: its backup, its prune, its rehearsal, and a *follower*, which is a log or a standby. An agent's
+//! heartbeat claims the tasks that are due. Each claim is a *run*: a process that sends heartbeats of its own, and then its result.
 //!
 //! ```text
 //! 03:00  The backup is due. Agent a claims run 1.
@@ -18,15 +18,19 @@ mod helpers;
 mod liveness;
 mod problems;
 mod runs;
+mod succession;
 #[cfg(test)]
 mod tests;
 
 use std::time::Duration;
 
+use base::ClusterLevel;
+use base::level::gates;
 use prost::Message;
 use proto::ferrite_agent::change::Kind;
-use proto::ferrite_agent::{Agent, Assignment, Backups, Catalog, Change, Outcome, Report, Run};
+use proto::ferrite_agent::{Agent, Assignment, Backups, Catalog, Change, Outcome, Report, Run, TaskKind};
 
+pub use self::edit::is_gated;
 pub(crate) use self::liveness::Liveness;
 pub use self::problems::{Problem, ProblemKind, age_ms_max, problems};
 pub use self::runs::due_ms;
@@ -40,6 +44,8 @@ pub const NAME_BYTES_MAX: usize = 64;
 /// Of a location and of an error.
 pub const TEXT_BYTES_MAX: usize = 1024;
 pub const CATALOG_BYTES_MAX: usize = 64 << 10;
+/// Stands for the keys in an error.
+pub const HIDDEN: &str = "<hidden>";
 
 /// Fails unless `name` is safe as the name of a directory and as a word of a command. `what` is the subject of the error.
 pub fn check_name(what: &str, name: &str) -> Result<(), Error> {
@@ -61,7 +67,7 @@ pub fn without_keys(error: &str) -> String {
         return error.to_owned();
     };
     let after = rest.rsplit_once('"').map_or("", |(_, after)| after);
-    format!("{before}<hidden>{after}")
+    format!("{before}{HIDDEN}{after}")
 }
 
 /// Extends GC's `life` time slightly where it would end just as a schedule's next increment needs its base. With daily backups and
@@ -94,10 +100,26 @@ pub fn assignments(backups: &Backups, selected: impl Fn(&Run) -> bool) -> Vec<As
                 pruned_ms: schedule.pruned_ms,
                 requested_ms: schedule.requested_ms,
                 log_verified_ts: schedule.log_verified_ts,
+                succession: schedule.succession.clone(),
+                rehearsal: schedule.rehearsal.clone(),
             }
         }));
     }
     found
+}
+
+/// Removes from a change what the members of the previous release would apply differently. Fails if that is its purpose.
+pub(crate) fn restrict(change: &mut Kind, level: ClusterLevel) -> Result<(), Error> {
+    let Err(error) = level.require(gates::FOLLOWING_SCHEDULES) else {
+        return Ok(());
+    };
+    match change {
+        Kind::Edit(edit) if is_gated(edit) => return Err(invalid(error.to_string())),
+        Kind::Claim(agent) => (agent.runs_rehearsals, agent.config_file) = Default::default(),
+        Kind::Report(report) if report.outcome() == Outcome::Running => report.error.clear(),
+        _ => {}
+    }
+    Ok(())
 }
 
 /// Validates a change before it enters the log. Returns false for a heartbeat that would change nothing.
@@ -114,7 +136,8 @@ pub(crate) fn plan(backups: &Backups, change: &Kind, now_ms: u64) -> Result<bool
                 return Ok(false);
             };
             let (schedule, task) = (&backups.schedules[schedule], &backups.schedules[schedule].tasks[task]);
-            let has_news = report.outcome() != Outcome::Running || report.catalog.is_some();
+            let is_held_up_differently = task.running.as_ref().is_some_and(|run| run.error != report.error);
+            let has_news = report.outcome() != Outcome::Running || report.catalog.is_some() || is_held_up_differently;
             Ok(has_news || (report.is_settled && task.failure.is_some()) || helpers::requested(schedule, task, report).is_some())
         }
         Kind::LoseAgent(_) | Kind::LoseRun(_) => Ok(true),
@@ -136,11 +159,14 @@ pub(crate) fn apply(backups: &mut Backups, change: &Change) -> Result<(), Error>
         }
     }
     for schedule in &backups.schedules {
-        let jobs = schedule.runs().filter(|run| !run.kind().is_follower()).count();
+        let jobs = schedule
+            .runs()
+            .filter(|run| runs::are_alike(run.kind(), TaskKind::Backup))
+            .count();
         assert!(jobs <= 1, "schedule {} backs up and prunes at once", schedule.name);
         assert!(
-            !schedule.is_paused || schedule.runs().next().is_none(),
-            "schedule {} runs while it is paused",
+            !(schedule.is_paused || schedule.is_dormant()) || schedule.runs().next().is_none(),
+            "schedule {} runs while it is paused or dormant",
             schedule.name
         );
     }
@@ -168,6 +194,7 @@ fn register(backups: &mut Backups, agent: &Agent) -> Result<(), Error> {
 
 fn check_agent(agent: &Agent) -> Result<(), Error> {
     check_name("agent.name", &agent.name)?;
+    check_limit("the length of a path", agent.config_file.len(), TEXT_BYTES_MAX)?;
     check_limit("the number of destinations and sources", agent.places.len(), PLACES_MAX)?;
     agent.places.iter().try_for_each(|place| {
         check_name("a destination or a source", &place.name)?;
@@ -178,6 +205,8 @@ fn check_agent(agent: &Agent) -> Result<(), Error> {
 
 fn check_report(report: &Report) -> Result<(), Error> {
     let catalog_bytes = report.catalog.as_ref().map_or(0, Catalog::encoded_len);
+    let rehearsal_bytes = report.rehearsal.as_ref().map_or(0, Message::encoded_len);
+    check_limit("the size of a rehearsal's result", rehearsal_bytes, CATALOG_BYTES_MAX)?;
     check_limit("the size of a catalog", catalog_bytes, CATALOG_BYTES_MAX)?;
     check_limit("the length of an error", report.error.len(), TEXT_BYTES_MAX)
 }

@@ -112,6 +112,10 @@ pub enum TenantRequest {
     Full {
         limit: usize,
     },
+    /// Lists the keyspaces that are in their grace period, with their usage.
+    Removed,
+    /// Lists the keyspaces whose grace period has ended.
+    Erasable,
     /// A store's periodic report.
     Sync(SyncRequest),
 }

@@ -9,6 +9,7 @@ pub mod batch;
 mod cause;
 pub mod error_code;
 pub mod identity;
+pub mod keyspace;
 pub mod page;
 pub mod revocation;
 mod rpc;

@@ -25,23 +25,43 @@ impl Schedule {
         self.catalog.as_ref().map_or(&[], |catalog| &catalog.windows)
     }
 
-    /// The directory of the backups and the log. It is unknown until an agent has run the schedule.
-    pub fn location(&self) -> Option<String> {
+    /// The directory that restores every time of the schedule. It is unknown until an agent has run the schedule.
+    pub fn root(&self) -> Option<String> {
         let place = self.place.as_ref().filter(|place| !place.is_source)?;
         Some(format!("{}/{}", place.location.trim_end_matches('/'), self.name))
     }
 
+    /// The directory of this cluster's backups and log.
+    pub fn location(&self) -> Option<String> {
+        let subdirectory = self.succession.as_ref().map_or("", |succession| &succession.subdirectory);
+        Some(join(&self.root()?, subdirectory))
+    }
+
     /// What to pass to `restore --from` for one of the schedule's windows.
     pub fn location_of(&self, window: &Window) -> String {
-        let location = format!("{}/{}", self.location().unwrap_or_default(), window.backup);
-        location.trim_end_matches('/').to_owned()
+        join(&self.root().unwrap_or_default(), &window.backup)
     }
+
+    /// Returns true if the schedule waits for this cluster to become the primary.
+    pub fn is_dormant(&self) -> bool {
+        self.succession.as_ref().is_some_and(|succession| succession.is_dormant)
+    }
+}
+
+fn join(directory: &str, name: &str) -> String {
+    format!("{directory}/{name}").trim_end_matches('/').to_owned()
 }
 
 impl Spec {
     /// The most backups in a chain, which is a full backup and its increments.
     pub const CHAIN_LEN_LIMIT: u64 = 168;
     const CHAIN_LEN_DEFAULT: u64 = 7;
+    const REHEARSE_EVERY_MS_DEFAULT: u64 = 7 * 24 * 3600 * 1000;
+
+    /// The time between two rehearsals, unless there are none.
+    pub fn rehearsal_interval_ms(&self) -> Option<u64> {
+        Some(self.rehearse_every_ms.unwrap_or(Spec::REHEARSE_EVERY_MS_DEFAULT)).filter(|ms| *ms > 0 && !self.is_standby)
+    }
 
     /// The most backups in one of this schedule's chains. By default, a chain spans at most half the retention.
     pub fn chain_len_max(&self) -> u64 {
@@ -119,6 +139,7 @@ impl TaskKind {
             TaskKind::Log => CONTINUOUS_BACKUP,
             TaskKind::Standby => STANDBY,
             TaskKind::Helper => "helper",
+            TaskKind::Rehearsal => "rehearsal",
         }
     }
 }

@@ -1,6 +1,8 @@
-//! [`Bucket`]: an object store in memory, which knows who wrote each object and can fail.
+//! [`Bucket`]: an object store in memory, which knows who wrote each object, and behaves as the real services do.
+//!
+//! It has their [`Trouble`]s, an archive tier, and listings whose pages show different moments. Any response can be lost.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
@@ -16,9 +18,24 @@ use object_store::{
 };
 use parking_lot::Mutex;
 
-use crate::process::Process;
+use crate::process::{self, Process};
 
 const HOLD_INTERVAL: Duration = Duration::from_millis(100);
+const SHORT_PAGE: usize = 5;
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Trouble {
+    #[default]
+    Outage,
+    /// Some requests fail, and so do some parts of a batch.
+    Throttling,
+    /// A retention policy denies deletes and overwrites.
+    Immutability,
+}
+
+impl Trouble {
+    pub const ALL: [Trouble; 3] = [Trouble::Outage, Trouble::Throttling, Trouble::Immutability];
+}
 
 /// By path.
 pub type Objects = BTreeMap<String, Object>;
@@ -30,6 +47,8 @@ pub struct Object {
     pub written: WallTime,
     /// The cluster for which its writer worked.
     pub cluster: usize,
+    /// Only its metadata can be read.
+    pub is_archived: bool,
 }
 
 /// Clones share their objects.
@@ -39,8 +58,10 @@ pub struct Bucket(Arc<Mutex<State>>);
 #[derive(Debug, Default)]
 struct State {
     objects: Objects,
+    trouble: Trouble,
     fails_until: MonoTime,
-    /// The requests for data files in this directory wait.
+    has_short_pages: bool,
+    /// The requests for the first data file with this prefix wait. More would take all backup threads of a store.
     held: Option<String>,
     /// With the paths of their directories.
     new_manifests: Vec<(String, Object)>,
@@ -82,8 +103,46 @@ impl Bucket {
         std::mem::take(&mut self.0.lock().new_manifests)
     }
 
-    pub fn fail_for(&self, span: Duration) {
-        self.0.lock().fails_until = runtime::now() + span;
+    pub fn fail_for(&self, trouble: Trouble, span: Duration) {
+        let state = &mut *self.0.lock();
+        (state.trouble, state.fails_until) = (trouble, runtime::now() + span);
+    }
+
+    pub fn use_short_pages(&self, are_short: bool) {
+        self.0.lock().has_short_pages = are_short;
+    }
+
+    /// Lists the objects below `prefix`, or with `is_flat` the first one of each subdirectory. Each page is a request.
+    async fn list_pages(&self, prefix: &Path, is_flat: bool) -> Result<Vec<(String, ObjectMeta)>> {
+        let mut all = Vec::<(String, ObjectMeta)>::new();
+        loop {
+            let key = |name: &str| {
+                name.split_inclusive('/')
+                    .next()
+                    .filter(|_| is_flat)
+                    .unwrap_or(name)
+                    .to_owned()
+            };
+            let page = |state: &mut State| {
+                let size = if state.has_short_pages { SHORT_PAGE } else { usize::MAX };
+                let (mut last, mut page) = (all.last().map(|(name, _)| name.clone()), Vec::new());
+                for (name, object) in below(&state.objects, prefix).map(|(name, object)| (key(name), object)) {
+                    if last.as_ref().is_none_or(|last| *last < name) {
+                        if page.len() == size {
+                            return Ok((page, true));
+                        }
+                        last = Some(name.clone());
+                        page.push((name, object.meta()));
+                    }
+                }
+                Ok((page, false))
+            };
+            let (page, has_more) = self.call("LIST", prefix, page).await?;
+            all.extend(page);
+            if !has_more {
+                return Ok(all);
+            }
+        }
     }
 
     /// Makes a backup to a directory last until the next call.
@@ -102,10 +161,21 @@ impl Bucket {
             source: "503 Service Unavailable".into(),
         };
         let may_change = matches!(method, "PUT" | "DELETE");
-        if !caller.transmit(may_change, || format!("the request {method} {path}")).await || self.is_failing() {
+        if !caller.transmit(may_change, || format!("the request {method} {path}")).await {
             return Err(unavailable());
         }
-        while is_data_file(path.as_ref()) && self.0.lock().held.iter().any(|held| path.as_ref().starts_with(held)) {
+        let trouble = self.0.lock().trouble;
+        let exists = self.with(|objects| objects.contains_key(path.as_ref()));
+        match self.is_failing().then_some(trouble) {
+            Some(Trouble::Outage) => return Err(unavailable()),
+            Some(Trouble::Throttling) if process::below(4) == 0 => return Err(unavailable()),
+            Some(Trouble::Immutability) if may_change && exists => {
+                let (path, source) = (path.to_string(), "403 Forbidden: the object is under retention".into());
+                return Err(Error::PermissionDenied { path, source });
+            }
+            _ => {}
+        }
+        while is_data_file(path.as_ref()) && self.0.lock().holds(path.as_ref()) {
             runtime::sleep(HOLD_INTERVAL).await;
         }
         let outcome = effect(&mut self.0.lock());
@@ -117,6 +187,11 @@ impl Bucket {
 }
 
 impl State {
+    fn holds(&mut self, path: &str) -> bool {
+        let held = self.held.as_mut().filter(|held| path.starts_with(held.as_str()));
+        held.map(|held| path.clone_into(held)).is_some()
+    }
+
     fn insert(&mut self, object: Object) {
         let path = object.path.to_string();
         if let Some((directory, backup::summary::MANIFEST)) = path.rsplit_once('/') {
@@ -151,6 +226,7 @@ impl ObjectStore for Bucket {
                 content: payload.into(),
                 written: runtime::wall(),
                 cluster: Process::current().cluster(),
+                is_archived: false,
             };
             state.insert(object);
             Ok(PutResult {
@@ -171,6 +247,10 @@ impl ObjectStore for Bucket {
             path: path.to_string(),
             source: "404 Not Found".into(),
         })?;
+        if object.is_archived && !options.head {
+            let (path, source) = (path.to_string(), "403 Forbidden: <Code>InvalidObjectState</Code>".into());
+            return Err(Error::PermissionDenied { path, source });
+        }
         Ok(GetResult {
             meta: object.meta(),
             range: 0..object.content.len() as u64,
@@ -188,39 +268,33 @@ impl ObjectStore for Bucket {
                 .await?;
             Ok(path)
         };
-        paths.and_then(move |path| delete(bucket.clone(), path)).boxed()
+        // A service tries all parts of a batch before it responds.
+        let outcomes = paths.and_then(move |path| delete(bucket.clone(), path)).collect::<Vec<_>>();
+        stream::once(outcomes).flat_map(stream::iter).boxed()
     }
 
     fn list(&self, prefix: Option<&Path>) -> BoxStream<'static, Result<ObjectMeta>> {
         let (bucket, prefix) = (self.clone(), prefix.cloned().unwrap_or_default());
-        let listed = async move {
-            let list = |state: &mut State| {
-                Ok(Vec::from_iter(
-                    below(&state.objects, &prefix).map(|(_, object)| Ok(object.meta())),
-                ))
-            };
-            bucket.call("LIST", &prefix, list).await.map(stream::iter)
-        };
-        listed.try_flatten_stream().boxed()
+        let listed = async move { bucket.list_pages(&prefix, false).await.map(stream::iter) };
+        listed
+            .map_ok(|objects| objects.map(|(_, meta)| Ok(meta)))
+            .try_flatten_stream()
+            .boxed()
     }
 
     async fn list_with_delimiter(&self, prefix: Option<&Path>) -> Result<ListResult> {
-        let prefix = prefix.cloned().unwrap_or_default();
-        self.call("LIST", &prefix, |state| {
-            let (mut objects, mut directories) = (Vec::new(), BTreeSet::new());
-            for (name, object) in below(&state.objects, &prefix) {
-                match name.split_once('/') {
-                    Some((directory, _)) => _ = directories.insert(directory),
-                    None => objects.push(object.meta()),
-                }
+        let (prefix, mut objects, mut common_prefixes) = (prefix.cloned().unwrap_or_default(), Vec::new(), Vec::new());
+        for (name, meta) in self.list_pages(&prefix, true).await? {
+            match name.strip_suffix('/') {
+                Some(directory) => common_prefixes.push(prefix.clone().join(directory)),
+                None => objects.push(meta),
             }
-            Ok(ListResult {
-                objects,
-                common_prefixes: directories.into_iter().map(|name| prefix.clone().join(name)).collect(),
-                extensions: Default::default(),
-            })
+        }
+        Ok(ListResult {
+            objects,
+            common_prefixes,
+            extensions: Default::default(),
         })
-        .await
     }
 
     async fn put_multipart_opts(&self, _: &Path, _: PutMultipartOptions) -> Result<Box<dyn MultipartUpload>> {

@@ -79,6 +79,7 @@ fn row(action: Action) -> Row {
         Claim => row(&[Follow], PRIMARY),
         Increment => row(&[Backup], REFUSING),
         Prune => row(&[Backup, Increment], PRIMARY),
+        Rehearse | CopyBackups => row(&[Follow], PRIMARY),
         Follow => row(&[], LOGGING),
         StopFollower | KillFollower => row(&[Follow], PRIMARY),
         PauseSchedule | RemoveSchedule | KillAgent => row(&[Schedule], PRIMARY),
@@ -92,8 +93,8 @@ fn row(action: Action) -> Row {
         SwitchOver | GiveUp | Advice => row(&[], STANDBY),
         RevokeCertificate => row(&[], REFUSING),
         AddKeyspace => on_api_v2(row(&[], PRIMARY)),
-        RemoveKeyspace => on_api_v2(row(&[AddKeyspace], REFUSING)),
-        LoseFile | CorruptFile | LoseBackups | RollBack => row(&[Follow, Backup], PRIMARY),
+        RemoveKeyspace | Undelete => on_api_v2(row(&[AddKeyspace], REFUSING)),
+        LoseFile | CorruptFile | ArchiveBackup | LoseBackups | RollBack => row(&[Follow, Backup], PRIMARY),
         LoseDirectory | CopyFiles => row(&[Follow], PRIMARY),
     }
 }

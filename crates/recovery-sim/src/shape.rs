@@ -15,6 +15,8 @@ pub struct Shape {
     /// The level at which the clusters start: the floor, or the newest one.
     pub level: ClusterLevel,
     pub has_long_keys: bool,
+    /// The bucket lists only a few objects with each request.
+    pub has_short_pages: bool,
 }
 
 impl Shape {
@@ -30,6 +32,7 @@ impl Shape {
                 ClusterLevel::NEWEST
             },
             has_long_keys: seed % 11 == 10,
+            has_short_pages: seed % 13 >= 10,
         }
     }
 

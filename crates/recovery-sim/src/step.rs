@@ -8,6 +8,8 @@ use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom as _;
 use rand::{RngExt as _, SeedableRng as _};
 
+use crate::bucket::Trouble;
+
 /// The prefixes of the keys. On API V2, each is in a keyspace of its own.
 pub const ZONES: [&str; 2] = ["a", "b"];
 /// The directories below the destination. A schedule has the name of its directory.
@@ -72,6 +74,10 @@ actions! {
     /// A backup whose location is the directory itself.
     Stray = ("stray", 1, 100),
     Prune = ("prune", 4, 80),
+    /// Restores the latest point into throwaway nodes, and compares it with the cluster.
+    Rehearse = ("rehearse", 2, 300),
+    /// `backup copy`.
+    CopyBackups = ("copy-backups", 2, 120),
     Follow = ("follow", 5, 400),
     StopFollower = ("stop-follower", 2, 80),
     KillFollower = ("kill-follower", 1, 0),
@@ -106,10 +112,14 @@ actions! {
     AddKeyspace = ("add-keyspace", 2, 0),
     /// Disables, archives and removes that keyspace.
     RemoveKeyspace = ("remove-keyspace", 2, 20),
-    /// The storage fails for a while.
+    /// Removes that keyspace with a grace period, and brings it back.
+    Undelete = ("undelete", 2, 20),
+    /// The storage fails, throttles or keeps its objects immutable for a while.
     Outage = ("outage", 1, 0),
     LoseFile = ("lose-file", 1, 0),
     CorruptFile = ("corrupt-file", 1, 0),
+    /// A lifecycle rule moves a backup to an archive tier.
+    ArchiveBackup = ("archive-backup", 1, 0),
     /// Deletes all backups of a directory, but not its log.
     LoseBackups = ("lose-backups", 1, 0),
     LoseDirectory = ("lose-directory", 1, 0),
@@ -171,6 +181,7 @@ impl Action {
     pub fn variants(self) -> usize {
         match self {
             Action::Die | Action::LoseFile | Action::CorruptFile => PICKS,
+            Action::Outage => Trouble::ALL.len(),
             Action::DeleteRange => 2,
             _ => 1,
         }

@@ -90,6 +90,8 @@ const FINDS: &[(u64, &str)] = &[
     ),
     (540_652, "follow,backup,restore-latest:pick=3:abandon@338,lose-file:keys=b"),
     (2_002_395, "schedule:pick=1,stray:on=3:pick=6:keys=b,lose-file:on=1:pick=2"),
+    (876_614, "follow,backup,increment,restore-ts:pick=1:keys=b:abandon@454,prune"),
+    (4_002_705, "schedule:pick=3,restore-trial:on=1:pick=6"),
 ];
 
 /// Each guarantee with the sequences that violate it in release 0.6.0, and their seeds. That release reaches the moment of an

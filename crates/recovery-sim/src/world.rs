@@ -22,6 +22,7 @@ mod operator;
 mod past;
 mod promotions;
 mod readers;
+mod rehearsals;
 mod restores;
 mod roles;
 mod schedules;
@@ -93,6 +94,7 @@ pub struct World {
 impl World {
     pub fn new(seed: u64, waived: Guarantees, network: Network, bucket: Bucket, journal: Journal) -> World {
         let shape = Shape::of(seed);
+        bucket.use_short_pages(shape.has_short_pages);
         World {
             shape,
             network,
@@ -197,6 +199,8 @@ impl World {
             Action::Backup | Action::Increment => self.back_up(step).boxed_local(),
             Action::Stray => self.add_stray_backup(step).boxed_local(),
             Action::Prune => self.prune(step).boxed_local(),
+            Action::Rehearse => self.rehearse(step).boxed_local(),
+            Action::CopyBackups => self.copy_backups(step).boxed_local(),
             Action::Follow => self.follow(step).boxed_local(),
             Action::StopFollower | Action::KillFollower => self.stop_follower(step).boxed_local(),
             Action::Schedule => self.schedule(step).boxed_local(),
@@ -219,6 +223,8 @@ impl World {
             Action::Tenant | Action::RevokeCertificate => self.change_setting(step).boxed_local(),
             Action::AddKeyspace => self.add_guest(step).boxed_local(),
             Action::RemoveKeyspace => self.remove_guest(step).boxed_local(),
+            Action::Undelete => self.undelete_guest(step).boxed_local(),
+            Action::ArchiveBackup => self.archive_backup(step).boxed_local(),
             Action::Outage => self.fail_storage(step).boxed_local(),
             Action::LoseFile | Action::CorruptFile => self.damage_file(step).boxed_local(),
             Action::LoseBackups => self.lose_backups(step).boxed_local(),

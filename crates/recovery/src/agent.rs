@@ -42,7 +42,7 @@ pub enum Error {
     FollowerEnded,
     #[error(
         "this cluster has keys of its own, and following the source deletes {deleted} of them and overwrites {overwritten}; to \
-         keep them, remove the schedule; to give them up, run `ferrite ctl standby follow --yes` until it has copied the source"
+         keep them, remove the schedule; to give them up, repeat `ferrite ctl standby start` with --yes"
     )]
     WouldOverwrite { deleted: u64, overwritten: u64 },
     #[error("cannot start its process")]
@@ -89,7 +89,7 @@ impl Error {
 impl From<transfer::Error> for Error {
     fn from(error: transfer::Error) -> Error {
         match *error.root() {
-            // Its own text advises --yes, which a schedule does not have.
+            // Its own text names a key, and advises another command.
             transfer::Error::WouldOverwrite {
                 deleted, overwritten, ..
             } => Error::WouldOverwrite { deleted, overwritten },
@@ -126,7 +126,7 @@ mod tests {
             overwritten: 3,
         });
         let text = failures::describe(&error);
-        for part in ["deletes 2", "overwrites 3", "`ferrite ctl standby follow --yes`"] {
+        for part in ["deletes 2", "overwrites 3", "`ferrite ctl standby start` with --yes"] {
             assert!(text.contains(part), "{text}");
         }
         assert!(text == error.to_string() && !text.contains("secret"), "{text}");

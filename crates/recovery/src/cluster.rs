@@ -5,7 +5,7 @@ use std::ops::Deref;
 use std::time::Duration;
 
 use backup::remote::{Connections, Route, retry};
-use backup::{Error, Location, Result};
+use backup::{Error, Location, Result, span};
 use base::{MonoTime, Timings, Ts, runtime};
 use client::{Api, ClientOptions, GcPolicy, Keyspace, TxnClient};
 use futures::future::join_all;
@@ -155,6 +155,17 @@ impl Cluster {
     /// Runs `visit` for each region's part of `spans`, in parallel and with retries.
     pub(crate) async fn for_each_region(&self, spans: &[Span], visit: impl AsyncFn(&Route) -> Result<()>) -> Result<()> {
         self.visit_regions(spans, self.concurrency(), visit).await
+    }
+
+    /// Returns `spans` without the hibernated regions that have no locks, so that a search for locks does not wake the cluster.
+    pub(crate) async fn possibly_locked(&self, spans: &[Span]) -> Result<Vec<Span>> {
+        let (pd, now) = (self.pd(), self.timestamp().await?);
+        let stores = retry(async || Ok(pd.stores(true).await?)).await?;
+        let ranges = client::ranges_to_scan(pd.dialer(), self.id(), &stores, now).await;
+        let parts = ranges
+            .iter()
+            .flat_map(|range| spans.iter().filter_map(|span| span::clip(span, &range.start, &range.end)));
+        Ok(parts.collect())
     }
 
     /// Commits or rolls back the transactions whose locks `policy` selects, also those that are still running.

@@ -2,6 +2,7 @@
 
 mod digests;
 mod exporter;
+mod first_base;
 mod raw;
 mod restores;
 mod snapshot;
@@ -9,7 +10,6 @@ mod snapshot;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use backup::catalog::pruning_marker;
 use backup::data_file::stored_files;
 use backup::directory::{Directory, Listing};
 use backup::log::clock;
@@ -17,7 +17,7 @@ use backup::ownership::{self, Ownership, mark_of};
 use backup::stored::{Backup, is_removed};
 use backup::summary::{BR_INDEX, MANIFEST, STARTED, Summary};
 use backup::tikv::{self, TikvBackup};
-use backup::{Coverage, Error, Location, Progress, ReadOptions, Report, Result, envelope, random_id, sections, span};
+use backup::{Coverage, Error, Location, Progress, ReadOptions, Report, Result, envelope, pruning, random_id, sections, span};
 use base::Ts;
 use base::level::gates;
 use futures::{StreamExt, stream};
@@ -28,6 +28,7 @@ use proto::ferrite_backup::{Base, Family, Format, Manifest, RunningBackup};
 use storage::ApiVersion;
 
 use self::exporter::Contents;
+pub(crate) use self::first_base::{Earlier, RawHistory};
 use self::snapshot::Survey;
 use crate::gc_hold::{GcHold, Scope};
 use crate::kind::{self, Kind};
@@ -68,6 +69,7 @@ pub struct CreateOptions {
 struct Job<'a> {
     cluster: &'a Cluster,
     options: &'a CreateOptions,
+    earlier: Option<Earlier<'a>>,
     directory: Directory,
     /// Of the directory above, if that had an owner when the job started.
     owner: Option<Owner<'a>>,
@@ -96,6 +98,16 @@ struct Job<'a> {
 
 /// Takes a backup, or finishes the one that was interrupted at the same location.
 pub async fn create(cluster: &Cluster, options: &CreateOptions, report: Report<'_>) -> Result<Outcome> {
+    create_at(cluster, options, None, report).await
+}
+
+/// Like [`create`], but prefers an `earlier` snapshot to the present.
+pub(crate) async fn create_at<'a>(
+    cluster: &'a Cluster,
+    options: &'a CreateOptions,
+    earlier: Option<Earlier<'a>>,
+    report: Report<'_>,
+) -> Result<Outcome> {
     let directory = Directory::open(options.to.clone())?;
     let Listing { files, directories, .. } = directory.list().await?;
     if is_finished(&files) {
@@ -108,6 +120,7 @@ pub async fn create(cluster: &Cluster, options: &CreateOptions, report: Report<'
         return Err(Error::NotForOneBackup { location });
     }
     let mut job = Job::plan(cluster, options, directory).await?;
+    job.earlier = earlier;
     let is_resumed = files.contains_key(STARTED);
     if is_resumed {
         job.resume().await?;
@@ -282,7 +295,8 @@ impl<'a> Job<'a> {
         survey.check_restores()?;
         survey.check_flashbacks()?;
         if chooses {
-            survey.choose(&mut self.header, !self.options.is_log_base).await?;
+            let ts = Box::pin(self.earliest_snapshot(&survey)).await?;
+            survey.choose(&mut self.header, ts, !self.options.is_log_base).await?;
             if let Some(base) = &self.base {
                 survey.check_increment(&self.header, base)?;
             }
@@ -393,6 +407,7 @@ impl<'a> Job<'a> {
             written_files: Mutex::default(),
             resumed_files: Mutex::default(),
             abandoned: Vec::new(),
+            earlier: None,
             isolates_keyspaces,
             skips_unchanged: false,
             has_fenced_keys: false,
@@ -439,7 +454,7 @@ impl<'a> Job<'a> {
         }
         self.abandoned.push(std::mem::replace(&mut self.header.id, random_id()));
         (self.written_files, self.resumed_files, self.lost_copies) = Default::default();
-        self.header.raw = None;
+        (self.header.raw, self.earlier) = (None, None);
         Ok(())
     }
 
@@ -517,7 +532,7 @@ impl<'a> Job<'a> {
         }
         // A log is replayed from `snapshot_ts`, so it cannot continue keys that were read earlier. It requires a `finished_ts`.
         if snapshot::oldest_ts(&self.header).0 == self.header.snapshot_ts {
-            manifest.finished_ts = self.cluster.timestamp().await?.0;
+            manifest.finished_ts = self.exact_from(&manifest).await?.0;
         }
         // The directory may have got its owner, or another term, since the job started.
         if let Some(owner) = Owner::of_parent(self.cluster, &self.directory).await? {
@@ -638,9 +653,7 @@ impl<'a> Job<'a> {
 async fn check_base(base: &Backup, linked: Directory) -> Result<()> {
     const ADVICE: &str = "it must be complete, and in the same bucket of the same service as the new backup";
     // This comes first, because a prune removes its marker after the backup's files.
-    let marker = pruning_marker(&base.manifest.id);
-    if linked.exists(&marker).await? {
-        let path = linked.show(&marker);
+    if let Some(path) = pruning::find(&linked, &base.manifest.id).await? {
         let reason = format!("`backup prune` is deleting it; take a full backup, or delete {path} if no prune is running");
         return Err(bad_base(base, reason));
     }

@@ -6,6 +6,7 @@ mod bases;
 mod destination;
 pub(crate) mod divided;
 pub(crate) mod feeds;
+mod quiet;
 mod recorder;
 mod session;
 mod spans;
@@ -23,6 +24,7 @@ use proto::ferrite_backup::{Family, LogHeader};
 use self::destination::Destination;
 use self::divided::Division;
 pub use self::feeds::Feeds;
+pub(crate) use self::quiet::Quiet;
 use self::session::{Outcome, Session};
 use crate::follower::{RESTART_PAUSE, Stop};
 use crate::lease::Lease;
@@ -42,6 +44,8 @@ pub struct FollowOptions {
     pub keep_history: Duration,
     /// For full backups and ranges that are copied again, as in [`CreateOptions`](super::CreateOptions).
     pub rate_limit: Option<u64>,
+    /// When the cluster last became the primary of the log's schedule. The log continues from there, and not from an earlier end.
+    pub handover: Option<Ts>,
 }
 
 /// What the operator of a continuous backup should know. Times are on the source's clock.
@@ -71,6 +75,8 @@ pub enum Notice {
     /// Times from this one on can be restored.
     Restorable(String),
     Retrying(String),
+    /// The storage or a lock holds the log up.
+    Waiting(String),
     /// PD no longer has the job, so the follower starts another one.
     JobLost,
 }
@@ -123,10 +129,11 @@ impl Follower<'_> {
             recoverable_ts: Ts(0),
         };
         let job = Job::new(Work::Log(log), self.options.to.to_string(), destination.header.spans.clone());
-        let outcome = Outcome::default();
+        let (outcome, own_quiet) = (Outcome::default(), Quiet::new(self.options.interval));
+        let quiet = division.map_or(&own_quiet, |division| division.quiet);
         let is_drained = loop {
             let attempt = Lease::hold(self.cluster, job.clone(), async |lease| {
-                let session = Session::new(self, division, &destination, lease, &outcome);
+                let session = Session::new(self, division, &destination, lease, &outcome, quiet);
                 self.stop.drain(self.cluster.pd(), session.run()).await
             });
             match attempt.await {
@@ -196,6 +203,7 @@ impl fmt::Display for Notice {
             }
             Notice::TakingBase(location) => format!("taking a full backup in {location}"),
             Notice::Restorable(time) => format!("the times after {time} can be restored"),
+            Notice::Waiting(cause) => format!("warning: the log is waiting: {}", pd::backups::without_keys(cause)),
             Notice::Retrying(error) => format!("warning: will retry: {error}"),
         };
         f.write_str(&backup::redact_urls(&text))

@@ -441,7 +441,7 @@ impl Describe for Error {
     fn describe(&self) -> String {
         match self {
             Error::NotEmpty(_) => "the target range is not empty".to_owned(),
-            Error::NoData(_) => "the selected range has no data".to_owned(),
+            Error::NoData(_) | Error::NothingToRestore(_) => "the selected range has no data".to_owned(),
             Error::Mismatch { .. } => "the restored data differs from the backup".to_owned(),
             Error::Flashback(_) => "the flashback was rejected or cannot be verified; see the command's output".to_owned(),
             Error::Unfinished(_) => "an unfinished job or a break in history is in the way; see the command's output".to_owned(),

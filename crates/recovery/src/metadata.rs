@@ -132,7 +132,7 @@ impl Metadata {
             let changed = cluster
                 .call_pd(async |channel| PdPeersClient::new(channel).change_schedule(request.clone()).await)
                 .await;
-            changed.map_err(|error| Error::Incompatible(format!("{error}; pass --skip-rules to omit its placement rules")))?;
+            changed.map_err(|error| Error::Incompatible(format!("{error}; pass --skip rules to omit its placement rules")))?;
         }
         Ok(())
     }

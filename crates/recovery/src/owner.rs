@@ -62,7 +62,7 @@ pub(crate) struct Ticket(Mark);
 
 /// Identifies a location. Two services can have buckets of the same name.
 pub(crate) fn place_of(location: &Location) -> u64 {
-    xxh3_64(format!("{}{location}", location.endpoint()).as_bytes())
+    xxh3_64(format!("{}{location}", location.service()).as_bytes())
 }
 
 impl<'a> Owner<'a> {

@@ -56,6 +56,10 @@ pub struct RestoreOptions {
     pub allow_gaps: bool,
     pub read: ReadOptions,
     pub selection: Selection,
+    /// A restore of the whole cluster neither restores nor changes these.
+    pub except: Vec<Keyspace>,
+    /// Restores only this part of the selected keys, with at most one span per family, and no keyspaces or grants.
+    pub piece: Option<Vec<Span>>,
     /// Restores the keys under other names.
     pub destination: Option<Destination>,
     /// Deletes existing data in the target range.
@@ -74,6 +78,31 @@ pub struct RestoreOptions {
     pub skip_grants: bool,
     /// Installs grants even if a record that may have revoked them is unreadable.
     pub allow_stale_grants: bool,
+}
+
+impl RestoreOptions {
+    /// Restores all of one backup into empty keys, with every check.
+    pub fn new(from: Location) -> RestoreOptions {
+        RestoreOptions {
+            from,
+            to_time: None,
+            allow_gaps: false,
+            read: ReadOptions::default(),
+            selection: Selection::default(),
+            except: Vec::new(),
+            piece: None,
+            destination: None,
+            replace: false,
+            restart: false,
+            skip_rules: false,
+            force_rules: false,
+            skip_space_check: false,
+            allow_empty: false,
+            revive_expired: false,
+            skip_grants: false,
+            allow_stale_grants: false,
+        }
+    }
 }
 
 /// Where a restore puts the selected keys instead of their original place.
@@ -106,7 +135,7 @@ pub async fn restore(
 ) -> Result<Outcome> {
     let work = Box::pin(Work::select(cluster, options, report)).await?;
     let job = Job::new(work.record(None), options.from.to_string(), work.spans.clone());
-    Lease::hold(cluster, job, async |lease| {
+    let (outcome, hold) = Lease::hold(cluster, job, async |lease| {
         let run = Run {
             cluster,
             options,
@@ -131,13 +160,15 @@ pub async fn restore(
             outcome = Box::pin(run.perform(resumed_files, announce, warn)) => outcome,
         };
         // An unfinished restore still needs its backup, and so may the command that has taken the lease over.
-        let is_needed = outcome.is_err() && (lease.has_begun() || !earlier.is_empty() || lease.check().await.is_err());
-        if !is_needed {
+        if outcome.is_err() && !lease.has_begun() && earlier.is_empty() && lease.check().await.is_ok() {
             Box::pin(work.hold.release()).await;
         }
-        outcome
+        Ok::<_, Error>((outcome?, Box::pin(work.hold.files()).await))
     })
-    .await
+    .await?;
+    // Until PD has recorded the success, the command may have to be repeated.
+    Box::pin(hold.discard()).await;
+    Ok(outcome)
 }
 
 /// A restore that holds its lease.
@@ -288,7 +319,7 @@ fn check_same_time(options: &RestoreOptions, chosen: &Summary, earlier: &[Job]) 
     {
         let snapshot_ts = work.snapshot_ts();
         return Err(Error::Unfinished(format!(
-            "restore job {id} of an earlier time is unfinished; resume it with --to-time {snapshot_ts}, or pass --restart to \
+            "restore job {id} of an earlier time is unfinished; resume it with --to-time {snapshot_ts}, or pass --skip progress to \
              restore the latest time"
         )));
     }

@@ -24,7 +24,7 @@ impl RuleChanges {
         let current = StoredRules::new(cluster.rules.clone(), cluster.rule_groups.clone());
         let mut combined = current.clone();
         let applied = combined.apply(&backup.rule_batch());
-        applied.map_err(|error| Error::Incompatible(format!("{error}; pass --skip-rules to omit its placement rules")))?;
+        applied.map_err(|error| Error::Incompatible(format!("{error}; pass --skip rules to omit its placement rules")))?;
         let [before, after] = [&current, &combined].map(|rules| rules.compile(cluster.placement.replicas));
 
         let changed = backup.rules.iter().filter(|rule| !cluster.rules.contains(rule));

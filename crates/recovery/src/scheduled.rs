@@ -5,8 +5,12 @@
 
 mod back_up;
 mod next;
+mod succession;
 mod verify;
 
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::rc::Rc;
 use std::time::Duration;
 
 use backup::directory::Directory;
@@ -27,6 +31,10 @@ use crate::{Cluster, Selection};
 pub enum ArchiveError {
     #[error("{location} holds backups of another cluster or with another key; give the schedule another name")]
     Foreign { location: String },
+    #[error(
+        "{location} holds the backups of the previous primary with another key; give the agents of both clusters the same one"
+    )]
+    OtherKey { location: String },
     #[error("the new backup has failed its verification; check its storage")]
     NewBackupDamaged(#[source] Box<Error>),
     #[error(transparent)]
@@ -37,19 +45,26 @@ pub struct Archive<'a> {
     cluster: &'a Cluster,
     directory: Directory,
     cache: catalog::Cache,
+    /// The schedule's directory. It is `directory`, or its parent in a cluster that has inherited the schedule.
+    root: Directory,
+    /// For the directories of the schedule's other primaries, by their names.
+    other_caches: RefCell<BTreeMap<String, Rc<catalog::Cache>>>,
     spec: &'a Spec,
     stores: Stores<'a>,
 }
 
 impl<'a> Archive<'a> {
     /// Rejects the directory of another cluster, or of another copy of this one. Without an owner, its backups show whose it is.
-    pub async fn open(cluster: &'a Cluster, location: Location, spec: &'a Spec) -> Result<Archive<'a>, ArchiveError> {
-        let is_of_other = |entry: &Entry| match (&entry.header, &entry.summary) {
-            (Some(header), _) => header.cluster_id != cluster.pd().cluster_id(),
-            (None, Err(Error::File { defect, .. })) => {
-                matches!(defect, Defect::NeedsKey | Defect::WrongKey(_) | Defect::NotEncrypted)
-            }
-            (None, _) => false,
+    pub async fn open(
+        cluster: &'a Cluster,
+        root: Location,
+        subdirectory: &str,
+        spec: &'a Spec,
+    ) -> Result<Archive<'a>, ArchiveError> {
+        let (location, root) = (root.join(subdirectory), Directory::open(root)?);
+        let is_of_other = |entry: &Entry| match &entry.header {
+            Some(header) => header.cluster_id != cluster.pd().cluster_id(),
+            None => has_other_key(entry),
         };
         let cache = catalog::Cache::default();
         let backups = cache.list(&location).await?;
@@ -67,6 +82,8 @@ impl<'a> Archive<'a> {
             cluster,
             directory,
             cache,
+            root,
+            other_caches: RefCell::default(),
             spec,
             stores: Stores::new(cluster, spec.rate_limit),
         })
@@ -108,16 +125,43 @@ impl<'a> Archive<'a> {
             has_read_latest: true,
         };
         let plan = prune::run_with(&self.directory.location, keep, now, &reader, report, verify_kept).await?;
-        Ok(plan.deleted().cloned().collect())
+        let mut deleted = Vec::from_iter(plan.deleted().cloned());
+        let reader = prune::Reader {
+            has_read_latest: false,
+            ..reader
+        };
+        for location in self.predecessors().await? {
+            let plan = prune::run_with(&location, keep, now, &reader, report, async |_| Ok::<_, Error>(())).await?;
+            deleted.extend(plan.deleted().cloned());
+        }
+        Ok(deleted)
     }
 
     /// Returns what the archive can restore, in the form that PD stores.
     pub async fn survey(&self) -> Result<proto::ferrite_agent::Catalog> {
         let listed = self.cluster.timestamp().await?;
-        let catalog = self.cache.read(&self.directory.location).await?;
+        let mut catalogs = vec![self.cache.read(&self.directory.location).await?];
+        catalogs.extend(self.other_catalogs().await?);
         Owner::open(self.cluster, &self.directory).await?;
-        catalog.report(listed, self.cluster.clock_map().await?.time_of(listed)).await
+        let time = self.cluster.clock_map().await?.time_of(listed);
+        catalog::report(&self.root.location, &catalogs, listed, time).await
     }
+
+    /// Writes to the directory, which shows whether its storage works.
+    pub async fn probe(&self) -> Result<()> {
+        Owner::open(self.cluster, &self.directory).await?.confirm().await
+    }
+}
+
+fn has_other_key(entry: &Entry) -> bool {
+    use Defect::{NeedsKey, NotEncrypted, WrongKey};
+    matches!(
+        &entry.summary,
+        Err(Error::File {
+            defect: NeedsKey | WrongKey(_) | NotEncrypted,
+            ..
+        })
+    )
 }
 
 /// The keys that a schedule covers.

@@ -1,9 +1,11 @@
 //! [`Link`]: the calls of PD's service for backup schedules.
 
 mod commands;
+mod succession;
 
 use std::time::Duration;
 
+use base::level::gates;
 use base::runtime;
 use client::Pd;
 use pd::jobs::{Jobs, Kind};
@@ -84,7 +86,13 @@ impl Link {
 
     pub async fn edit(&self, schedule: &str, kind: edit::Kind) -> Result<()> {
         let (schedule, kind) = (schedule.to_owned(), Some(kind));
-        let (cluster_id, edit) = (self.pd().cluster_id(), Some(Edit { schedule, kind }));
+        let edit = Edit { schedule, kind };
+        // A leader of the previous release would ignore what it does not know.
+        if pd::backups::is_gated(&edit) {
+            let allowed = self.pd().cluster_level().await?.require(gates::FOLLOWING_SCHEDULES);
+            allowed.map_err(|error| Error::Rejected(error.to_string()))?;
+        }
+        let (cluster_id, edit) = (self.pd().cluster_id(), Some(edit));
         let request = EditRequest { cluster_id, edit };
         let edit = async |channel| BackupSchedulesClient::new(channel).edit(request.clone()).await;
         self.call(edit).await.map(drop)
@@ -144,20 +152,28 @@ impl Link {
         self.edit(&schedule.name, edit::Kind::Remove(Done {})).await
     }
 
-    /// Creates the schedule of a standby, or resumes the one that an interrupted switchover or promotion has left paused.
-    pub async fn start_standby(&self, name: &str, source: &str) -> Result<()> {
+    /// Creates the schedule of a standby, or resumes the one that an interrupted switchover or promotion has left paused. With
+    /// `may_overwrite`, its first copy may replace the cluster's own keys.
+    pub async fn start_standby(&self, name: &str, source: &str, may_overwrite: bool) -> Result<()> {
         let spec = Spec {
             place: source.to_owned(),
             is_standby: true,
+            may_overwrite,
             ..Spec::default()
         };
-        self.edit(name, edit::Kind::Create(spec)).await?;
-        let (backups, _) = self.list().await?;
-        let schedule = find(&backups, name)?;
-        if schedule.is_paused && !schedule.is_moved {
-            self.edit(name, edit::Kind::SetPaused(false)).await?;
+        match find(&self.list().await?.0, name) {
+            Ok(old) if old.spec().is_standby && old.spec().place == source => {
+                if old.is_paused && !old.is_moved {
+                    self.edit(name, edit::Kind::SetPaused(false)).await?;
+                }
+                if may_overwrite && !old.is_moved {
+                    self.edit(name, edit::Kind::Replace(spec)).await?;
+                    self.edit(name, edit::Kind::RunNow(Done {})).await?;
+                }
+                Ok(())
+            }
+            _ => self.edit(name, edit::Kind::Create(spec)).await,
         }
-        Ok(())
     }
 
     async fn call<T>(&self, call: impl AsyncFn(Channel) -> Result<Response<T>, Status>) -> Result<T> {

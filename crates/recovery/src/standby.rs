@@ -26,6 +26,7 @@ mod fence;
 mod follow;
 mod losses;
 mod promote;
+mod schedules;
 mod source_clock;
 mod source_probe;
 mod switch_over;
@@ -127,6 +128,7 @@ impl Route {
         let keys = Coverage {
             keyspace_id: self.to.keyspace_id,
             range: self.range.clone(),
+            has_exceptions: false,
         };
         Standby {
             span: self.span.clone(),

@@ -1,4 +1,4 @@
-//! Formats keys and sizes for messages.
+//! Formats keys for messages.
 
 const EXCERPT_BYTES_MAX: usize = 60;
 
@@ -13,16 +13,5 @@ pub fn excerpt(bytes: impl AsRef<[u8]>) -> String {
             "\"{}\"{ellipsis}",
             start.escape_ascii().to_string().replace("\\\"", "\"").replace("\\'", "'")
         ),
-    }
-}
-
-/// Formats a size, such as `1.5GiB`.
-pub fn size(bytes: u64) -> String {
-    match bytes.max(1).ilog(1024) {
-        0 => format!("{bytes}B"),
-        power => {
-            let unit = ["KiB", "MiB", "GiB", "TiB", "PiB", "EiB"][power as usize - 1];
-            format!("{:.1}{unit}", bytes as f64 / 1024u64.pow(power) as f64)
-        }
     }
 }

@@ -187,7 +187,7 @@ fn build(report: &mut Report, scope: &Scope, parts: &[Part], targets: &[&str]) -
     let dependencies = ("shared dependencies", workspace::build(Profile::Dev, &[]));
     let mut available = Ok(Available::default());
     report.with_background(vec![dependencies], |report| {
-        available = prerequisites::install_all(report, parts)
+        available = prerequisites::install_all(report, scope, parts)
     });
     let available = available?;
     if !report.has_failed() {

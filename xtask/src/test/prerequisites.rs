@@ -11,6 +11,7 @@ use super::{Part, clients, dashboard};
 use crate::bindings::{self, Language};
 use crate::needs::{self, Need};
 use crate::packages::{self, Package};
+use crate::scope::Scope;
 use crate::stage::{Outcome, Report};
 use crate::{dpdk, system, tools, workspace};
 
@@ -62,7 +63,7 @@ impl Available {
 }
 
 /// Installs the prerequisites of the build and of `parts`, as a stage.
-pub(super) fn install_all(report: &mut Report, parts: &[Part]) -> Result<Available> {
+pub(super) fn install_all(report: &mut Report, scope: &Scope, parts: &[Part]) -> Result<Available> {
     system::ensure()?;
     let packages = packages::all()?;
     report.stage("prerequisites", || {
@@ -71,6 +72,9 @@ pub(super) fn install_all(report: &mut Report, parts: &[Part]) -> Result<Availab
         all.extend([needs::GO, needs::VENV]);
         optional(system::ensure_with(&all))?;
         parts.iter().copied().try_for_each(install_tools)?;
+        if parts.contains(&Part::Rust) && !scope.is_ci {
+            optional(tools::azurite())?;
+        }
         Ok(Outcome::Passed)
     });
     Ok(Available::of(report, &packages, system::ensure_with))
@@ -82,6 +86,7 @@ pub fn install(report: &mut Report, packages: &[Package]) -> Result<Available> {
     optional(system::ensure_with(&needs_of(packages)))?;
     if packages.iter().any(|package| package.name == workspace::CLUSTER_TESTS) {
         optional(tools::s3_server())?;
+        optional(tools::azurite())?;
     }
     Ok(Available::of(report, packages, system::ensure_with))
 }

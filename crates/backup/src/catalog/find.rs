@@ -7,9 +7,33 @@ use proto::keyspacepb::KeyspaceMeta;
 
 use super::Catalog;
 use super::points::{self, LogEnd, Series};
+use super::succession;
 use crate::log::{Interval, Log, Target};
 use crate::ownership::Ownership;
+use crate::selection::find_keyspace;
 use crate::{Error, Location, ReadOptions, Result, Selection, migrate, span};
+
+/// What a restore asks for.
+#[derive(Clone, Copy)]
+pub struct Query<'a> {
+    pub target: Target,
+    pub selection: &'a Selection,
+    /// The restore leaves these keyspaces out, so their gaps do not matter.
+    pub except: &'a [Keyspace],
+    /// The cluster that restores, or zero.
+    pub cluster_id: u64,
+}
+
+impl<'a> Query<'a> {
+    pub fn new(target: Target, selection: &'a Selection) -> Query<'a> {
+        Query {
+            target,
+            selection,
+            except: &[],
+            cluster_id: 0,
+        }
+    }
+}
 
 /// A state that can be restored.
 pub struct Point {
@@ -19,8 +43,8 @@ pub struct Point {
     pub replay: Option<Continuation>,
     /// The directory of the backup and the log.
     pub directory: Location,
-    /// All directories of its cluster that were found. Each may record newer grants and revocations.
-    pub neighbors: Vec<Location>,
+    /// All directories of its cluster and of later primaries, with their clusters. Each may record newer grants and revocations.
+    pub neighbors: Vec<(Location, u64)>,
     /// The directory has an owner, so it holds one history.
     pub is_owned: bool,
     /// The selected keys. The backup may have more.
@@ -39,11 +63,12 @@ pub struct Continuation {
     pub keyspaces: Vec<KeyspaceMeta>,
 }
 
-/// Returns the point of the selected keys at `target`.
+/// Returns the point that answers `query`.
 ///
 /// `from` is a directory of backups, or a destination with such directories. If it is one backup, the point is that backup or
 /// starts from it.
-pub async fn find(from: &Location, target: Target, selection: &Selection) -> Result<Point> {
+pub async fn find(from: &Location, query: &Query<'_>) -> Result<Point> {
+    let Query { target, selection, .. } = *query;
     let mut catalogs = Catalog::discover(from, &ReadOptions::default()).await?;
     let is_one_backup = super::is_one_backup(&catalogs);
     if is_one_backup {
@@ -52,11 +77,17 @@ pub async fn find(from: &Location, target: Target, selection: &Selection) -> Res
         catalog.ownership = Ownership::read(&catalog.directory).await?;
         catalog.log = Log::open(&catalog.directory).await?;
     }
+    let mut verdicts = succession::choose(&mut catalogs, target, query.cluster_id).await?;
     let mut keyspaces = Vec::new();
     for catalog in &catalogs {
         keyspaces.push(keyspaces_for(catalog, selection).await?);
     }
     let index = points::choose_series(&catalogs, &keyspaces, selection)?.index;
+    let verdict = verdicts.swap_remove(index);
+    verdict.objection.map_or(Ok(()), Err)?;
+    let target = catalogs[index].before_fence(target).await?;
+    let except = query.except.iter().filter_map(|it| find_keyspace(it, &keyspaces[index]).ok());
+    let except = Vec::from_iter(except);
     match target {
         Target::Latest if is_one_backup => catalogs[index].find_lost_log().await?,
         Target::Latest => catalogs[index].find_losses().await?,
@@ -67,7 +98,16 @@ pub async fn find(from: &Location, target: Target, selection: &Selection) -> Res
         let series = points::choose_series(&catalogs, &keyspaces, selection)?;
         let at = |ts| series.at(ts).ok_or_else(|| series.outside(&catalogs, ts));
         let choice = match (target, series.log) {
-            (Target::Latest, _) => series.latest(&catalogs, log_end(&series).await?.as_ref())?,
+            (Target::Latest, _) => {
+                let end = log_end(&series, &except).await?;
+                // A returning primary has old points, and its log may have no window for the time since.
+                if let (Some((handover, before)), Some(own)) = (&verdict.since, &series.catalog.succession)
+                    && series.newest_ts(end.as_ref()) < handover.ts
+                {
+                    return Err(succession::unprotected(&own.root, handover, *before));
+                }
+                series.latest(&catalogs, end.as_ref())?
+            }
             (Target::Ts(ts), _) => at(ts)?,
             (Target::Snapshot(ts), _) => series.snapshot(ts).map_or_else(|| at(ts), Ok)?,
             (Target::Time(time), None) => return Err(series.outside(&catalogs, ClockMap::default().ts_at(time))),
@@ -98,9 +138,9 @@ pub async fn find(from: &Location, target: Target, selection: &Selection) -> Res
     let neighbors = catalogs
         .iter()
         .filter(is_of_cluster)
-        .map(|catalog| catalog.location().clone());
+        .map(|catalog| (catalog.location().clone(), series.cluster_id));
     let mut point = Point {
-        neighbors: neighbors.collect(),
+        neighbors: neighbors.chain(verdict.successors).collect(),
         ts: choice.ts,
         backup: choice.backup.location.clone(),
         replay: None,
@@ -125,7 +165,9 @@ impl Catalog {
     /// Returns the error of `restore --to-time latest` for the log's keys, or else for those of one of the backups. It reads no
     /// data file. A choice between two copies of a cluster is no defect.
     pub async fn check_latest(&mut self) -> Result<Option<Error>> {
-        if !self.has_more_than_itself() {
+        let is_superseded =
+            |own: &super::Succession| own.handovers.last().is_some_and(|last| last.subdirectory != own.subdirectory);
+        if !self.has_more_than_itself() || self.succession.as_ref().is_some_and(is_superseded) {
             return Ok(None);
         }
         self.find_losses().await?;
@@ -134,7 +176,7 @@ impl Catalog {
             all.truncate(1);
         }
         for series in all {
-            let end = match log_end(&series).await {
+            let end = match log_end(&series, &[]).await {
                 Err(error) if error.is_bad_backup() => return Ok(Some(error)),
                 end => end?,
             };
@@ -161,7 +203,7 @@ async fn keyspaces_for(catalog: &Catalog, selection: &Selection) -> Result<Vec<K
 }
 
 /// Returns `None` if the series has no window.
-async fn log_end(series: &Series<'_>) -> Result<Option<LogEnd>> {
+async fn log_end(series: &Series<'_>, except: &[u32]) -> Result<Option<LogEnd>> {
     let Some(log) = series.log else { return Ok(None) };
     let windows = log.windows(&series.catalog.backups);
     let Some(ts) = windows.last().map(|window| window.to) else {
@@ -169,7 +211,9 @@ async fn log_end(series: &Series<'_>) -> Result<Option<LogEnd>> {
     };
     let mut gaps = log.gaps(ts).await?;
     gaps.retain(|gap| gap.is_unfinished && Interval::of_gap(gap).contains(ts));
-    let valid_ts = log.last_outside_gaps(ts, &series.keys).await?;
+    let keys = span::without_keyspaces(&series.keys, except);
+    gaps.retain(|gap| span::overlap(gap.span.as_slice(), &keys));
+    let valid_ts = log.last_outside_gaps(ts, &keys).await?;
     Ok(Some(LogEnd {
         ts,
         valid_ts: windows.iter().any(|window| window.contains(valid_ts)).then_some(valid_ts),

@@ -6,7 +6,7 @@
 //! For example, a schedule's log has stopped on Monday, and its backups have continued until Wednesday. The latest point is
 //! Wednesday's backup. If that one lacks a file, `latest` fails, and the error has the timestamp that selects Tuesday's.
 
-use base::Ts;
+use base::{Ts, WallTime};
 use client::Keyspace;
 use proto::ferrite_backup::{Manifest, Span};
 use proto::keyspacepb::KeyspaceMeta;
@@ -17,7 +17,7 @@ use crate::injected_bugs::{self, Bug};
 use crate::log::{self, Log, Track, clock};
 use crate::stored::{self, Entry};
 use crate::summary::MANIFEST;
-use crate::{Coverage, Error, Result, Selection, migrate, ownership, policy, span};
+use crate::{Coverage, Error, Location, Result, Selection, handover, migrate, ownership, policy, span};
 
 /// A restore names at most this many of the backups that it passes over.
 const WARNINGS_MAX: usize = 8;
@@ -145,6 +145,12 @@ impl<'a> Series<'a> {
     pub fn snapshot(&self, ts: Ts) -> Option<Choice<'a>> {
         let (entry, _) = self.restorable().rfind(|(_, header)| Ts(header.snapshot_ts) == ts)?;
         Some(Choice::new(ts, entry, false))
+    }
+
+    /// Returns the end of the log or the snapshot of the last backup, whichever is later, or zero.
+    pub fn newest_ts(&self, end: Option<&LogEnd>) -> Ts {
+        let of_backups = self.finished().map(|(_, header)| Ts(header.snapshot_ts));
+        of_backups.chain(end.map(|end| end.ts)).max().unwrap_or_default()
     }
 
     /// Returns the newest point. Whatever is newer in `catalogs` is named in a warning or in the error.
@@ -348,7 +354,7 @@ impl<'a> Series<'a> {
     }
 
     /// A backup with an incomplete keyspace counts only if it has the newest state of other selected keyspaces. Its restore then
-    /// requires `--allow-gaps`.
+    /// requires `--allow gaps`.
     fn latest_backup(&self, end: Option<&LogEnd>) -> Option<Choice<'a>> {
         let has_several_keyspaces = span::keyspace_of(&self.keys).is_none();
         let (entry, header) = self.restorable().rfind(|(_, header)| {
@@ -396,20 +402,24 @@ impl<'a> Series<'a> {
         let has_other_keys = !span::outside(&self.keys[0], &end.restoring).is_empty();
         choice.outdated = has_other_keys.then(|| {
             format!(
-                "{cause}, which would leave out the later changes of the other keys; select those, or restore everything with \
-                 --to-time {} --allow-gaps, or go back with --to-time {}",
+                "{cause}, which would leave out the later changes of the other keys; select those or pass --except-keyspace, or restore \
+                 everything with --to-time {} --allow gaps, or go back with --to-time {}",
                 end.ts, choice.ts
             )
         });
         choice.warnings.push(choice.outdated.clone().unwrap_or(cause));
     }
 
-    fn newer_losses(&self, choice: &Choice) -> Vec<Newer> {
-        let Catalog { directory, losses, .. } = self.catalog;
-        let time = match (self.log, &choice.backup.header) {
+    fn time_of(&self, choice: &Choice) -> WallTime {
+        match (self.log, &choice.backup.header) {
             (Some(log), _) if choice.replays_log => log.clock.time_of(choice.ts),
             (_, header) => header.as_ref().map(migrate::snapshot_time).unwrap_or_default(),
-        };
+        }
+    }
+
+    fn newer_losses(&self, choice: &Choice) -> Vec<Newer> {
+        let Catalog { directory, losses, .. } = self.catalog;
+        let time = self.time_of(choice);
         let of_log = losses.log_end.filter(|end| *end > choice.ts).map(|_| {
             let header = directory.location.join(log::DIRECTORY).join(log::HEADER);
             format!("the log was newer, but {header} is missing")
@@ -420,6 +430,11 @@ impl<'a> Series<'a> {
         reasons.map(|reason| Newer { reason, is_fatal: true }).collect()
     }
 
+    /// Such a directory is seen only if the record of its handover is lost.
+    fn is_succeeded_by(&self, directory: &Location, cluster_id: u64) -> bool {
+        *directory == self.catalog.location().join(&handover::subdirectory(cluster_id))
+    }
+
     fn newer_log(&self, catalog: &Catalog, log: &Log, ts: Ts) -> Option<Newer> {
         let (cluster_id, spans) = (log.header.cluster_id, &log.header.spans);
         (log.confirmed() > ts && span::overlap(spans, &self.keys)).then(|| Newer {
@@ -427,13 +442,15 @@ impl<'a> Series<'a> {
                 "{} has a newer log of cluster {cluster_id}, which you can name in --from",
                 catalog.location()
             ),
-            is_fatal: cluster_id == self.cluster_id && self.is_covered_by(spans),
+            is_fatal: (cluster_id == self.cluster_id && self.is_covered_by(spans))
+                || self.is_succeeded_by(catalog.location(), cluster_id),
         })
     }
 
     /// `index` is the position of the entry's catalog.
     fn newer_backup(&self, index: usize, entry: &Entry, choice: &Choice) -> Option<Newer> {
         let (why, is_fatal) = match (&entry.header, &entry.summary) {
+            _ if entry.archived_before.is_some_and(|time| time <= self.time_of(choice)) => return None,
             (None, Err(error)) => (format!("may be newer, but is unreadable ({error})"), true),
             // BR's raw backups have no timestamp.
             (None, Ok(summary)) if (Ts(1)..=choice.ts).contains(&summary.snapshot_ts) => return None,
@@ -441,7 +458,7 @@ impl<'a> Series<'a> {
             (Some(header), _) if Ts(header.snapshot_ts) <= choice.ts || !span::overlap(&header.spans, &self.keys) => return None,
             (Some(header), _) if header.cluster_id != self.cluster_id => (
                 format!("is newer, but is a backup of another cluster, {}", header.cluster_id),
-                false,
+                self.is_succeeded_by(&entry.location.join(".."), header.cluster_id),
             ),
             (Some(_), _) if entry.is_foreign => ("is newer, but is a backup of a copy of the cluster".to_owned(), false),
             (Some(_), Err(_)) => ("is newer, but has not finished".to_owned(), false),
@@ -486,7 +503,7 @@ fn rest_of_log(log: &Log, end: Option<&LogEnd>, choice: &Choice) -> Result<Optio
         if !choice.replays_log {
             let (times, cause) = (hole.times.display(&log.clock), hole.cause());
             return Err(Error::NotLatest {
-                reason: format!("the log has a hole from {times} ({cause})"),
+                reason: format!("the log has a gap for all keys from {times} ({cause})"),
                 ts: choice.ts,
             });
         }

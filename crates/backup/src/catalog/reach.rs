@@ -32,7 +32,7 @@ impl Log {
             .filter(|_| is_same_history)
     }
 
-    /// The times that can be restored from `base`. They start when it had finished, because it read raw data until then.
+    /// The times that can be restored from `base`. They start once it can show nothing that happened later.
     pub fn window(&self, base: &Entry) -> Option<Interval> {
         let header = base.restorable_header().filter(|header| header.finished_ts > 0)?;
         let (from, to) = (

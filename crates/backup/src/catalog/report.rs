@@ -1,4 +1,4 @@
-//! A [`Catalog`] in the form that PD stores for a schedule. `backup schedule windows` and the dashboard show it.
+//! A [`Catalog`] in the form that PD stores for a schedule. `backup list` and the dashboard show it.
 
 use std::collections::BTreeMap;
 
@@ -10,30 +10,36 @@ use proto::ferrite_agent::{self, Window};
 use super::{Catalog, Windows};
 use crate::log::clock;
 use crate::stored::Entry;
-use crate::{Coverage, Result};
+use crate::{Coverage, Location, Result};
 
-impl Catalog {
-    /// Returns the verified backups and the windows of the log. `listed_ts` is from before the catalog was read.
-    pub async fn report(&self, listed_ts: Ts, listed_time: WallTime) -> Result<ferrite_agent::Catalog> {
-        let mut windows = self.windows().await?.as_ref().map(of_log).unwrap_or_default();
+/// Returns the verified backups and the windows of the logs of a schedule's directories. `listed_ts` is from before they were read.
+pub async fn report(
+    root: &Location,
+    catalogs: &[Catalog],
+    listed_ts: Ts,
+    listed_time: WallTime,
+) -> Result<ferrite_agent::Catalog> {
+    let mut windows = Vec::new();
+    for catalog in catalogs {
+        windows.extend(catalog.windows().await?.as_ref().map(of_log).unwrap_or_default());
         // A backup in the directory itself is not the schedule's, and has no name below it.
-        for entry in self.backups.iter().filter(|entry| entry.location != *self.location()) {
+        for entry in catalog.backups.iter().filter(|entry| entry.location != *catalog.location()) {
             if entry.is_verified().await? {
-                windows.extend(of_backup(entry));
+                windows.extend(of_backup(root, entry));
             }
         }
-        Ok(newest(windows, listed_ts.0, listed_time.0))
     }
+    Ok(newest(windows, listed_ts.0, listed_time.0))
 }
 
-fn of_backup(entry: &Entry) -> Option<Window> {
+fn of_backup(root: &Location, entry: &Entry) -> Option<Window> {
     let summary = entry.summary.as_ref().ok()?;
     let mut keyspace_ids = Vec::from_iter(entry.keyspaces().into_iter().map(|(id, _)| id));
     keyspace_ids.sort_unstable();
     Some(Window {
         from_ms: summary.time().0,
         to_ms: summary.time().0,
-        backup: summary.location.rsplit('/').next()?.to_owned(),
+        backup: root.path_to(&entry.location)?,
         is_whole_cluster: summary.coverage == Coverage::default() && summary.incomplete_keyspaces.is_empty(),
         keyspace_ids,
         is_incremental: summary.base.is_some(),

@@ -31,7 +31,7 @@ impl Backups {
 
     /// Describes the point and its warnings, or the error, with relative paths.
     async fn find(&self, from: &str, target: Target, selection: &Selection) -> String {
-        let text = match find(&self.location(from), target, selection).await {
+        let text = match find(&self.location(from), &Query::new(target, selection)).await {
             Ok(point) => {
                 let source = format!("{}{}", point.backup, point.replay.map_or("", |_| " + log"));
                 [vec![source], point.warnings].concat().join("; ")
@@ -112,7 +112,7 @@ async fn a_damaged_newer_backup_fails_latest_with_a_timestamp_that_works() {
 
 #[tokio::test]
 async fn changes_that_no_backup_leads_to_fail_latest() {
-    for (lost, reason) in [(4..=4, "has a hole"), (1..=4, "no backup leads to them")] {
+    for (lost, reason) in [(4..=4, "has a gap for all keys"), (1..=4, "no backup leads to them")] {
         let backups = Backups::new();
         backups.add("old", 1);
         backups.add_log("log", 6);
@@ -159,7 +159,7 @@ async fn a_newer_backup_does_not_widen_the_range_of_a_log() {
         },
     );
     backups.add("whole", 4);
-    let point = find(&backups.location(""), Target::Latest, &Selection::default())
+    let point = find(&backups.location(""), &Query::new(Target::Latest, &Selection::default()))
         .await
         .unwrap();
     assert_eq!((point.ts, point.keys), (ts(4), spans));

@@ -25,6 +25,8 @@ pub enum Verified {
     Unreadable(Error),
     /// One of several backups has not finished, and may still be running.
     Unfinished,
+    /// One of several backups is in an archive tier.
+    Archived,
     /// All files of a directory are valid, but they do not restore its latest point.
     Unrestorable(Error),
 }
@@ -34,13 +36,13 @@ impl Verified {
         match self {
             Verified::Backup(_, errors) | Verified::Log(LogSummary { errors, .. }) => errors,
             Verified::Unreadable(error) | Verified::Unrestorable(error) => std::slice::from_ref(error),
-            Verified::Unfinished => &[],
+            Verified::Unfinished | Verified::Archived => &[],
         }
     }
 
     /// Fails if the files could not be checked, as opposed to being bad.
     fn of_error(error: Error) -> Result<Verified> {
-        if error.is_bad_backup() {
+        if error.is_bad_backup() || matches!(error, Error::Archived { .. }) {
             Ok(Verified::Unreadable(error))
         } else {
             Err(error)
@@ -80,6 +82,7 @@ pub async fn verify_all(location: &Location, options: &ReadOptions, report: Repo
         for entry in catalog.backups {
             let verified = match entry.summary {
                 Err(Error::Incomplete { .. }) if has_finished => Verified::Unfinished,
+                Err(Error::Archived { .. }) if has_finished => Verified::Archived,
                 Err(error) => Verified::of_error(error)?,
                 Ok(_) => match verify_chain(&entry.location, options, &valid, report).await {
                     Ok((summary, errors)) => {

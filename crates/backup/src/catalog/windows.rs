@@ -49,7 +49,17 @@ impl Catalog {
         let Some(log) = &self.log else { return Ok(None) };
         let windows = log.windows(&self.backups);
         let mut gaps = Vec::<Gap>::new();
-        let recorded = log.gaps(windows.first().map_or(Ts::MAX, |window| window.from)).await?;
+        let mut recorded = log.gaps(windows.first().map_or(Ts::MAX, |window| window.from)).await?;
+        let keyspaces = self.keyspaces().await?;
+        // A restore leaves a removed keyspace empty, so its destruction prevents nothing.
+        for gap in &mut recorded {
+            let id = span::keyspace_of(gap.span.as_slice());
+            if let Some(removed) = keyspaces.iter().find(|known| Some(known.id) == id && is_removed(known)) {
+                gap.before_ts = gap
+                    .before_ts
+                    .min(log.clock.ts_at(clock::of_seconds(removed.state_changed_at)).0);
+            }
+        }
         for (times, cause, span) in gaps::merge(recorded.clone()) {
             gaps.extend(windows.iter().filter_map(|window| window.intersect(times)).map(|times| Gap {
                 times,
@@ -69,7 +79,7 @@ impl Catalog {
             windows,
             gaps,
             holes,
-            keyspaces: self.keyspaces().await?,
+            keyspaces,
             recorded,
             followed: log.header.spans.clone(),
             clock: log.clock.clone(),

@@ -13,6 +13,7 @@ use crate::Result;
 /// Like [`Connector`], but adds a header to each upload.
 #[derive(Clone, Debug)]
 pub struct Acl {
+    connector: Connector,
     header: &'static str,
     value: HeaderValue,
     /// S3 rejects a header that the signature does not cover, so the request is signed again.
@@ -32,8 +33,9 @@ struct Service {
 }
 
 impl Acl {
-    pub fn for_s3(name: &str, credentials: AwsCredentialProvider, region: String) -> Result<Acl> {
+    pub fn for_s3(connector: Connector, name: &str, credentials: AwsCredentialProvider, region: String) -> Result<Acl> {
         Ok(Acl {
+            connector,
             header: "x-amz-acl",
             value: header_value(name)?,
             signer: Some(Signer { credentials, region }),
@@ -41,13 +43,14 @@ impl Acl {
     }
 
     /// BR uses the names of the JSON API, such as `projectPrivate`. Uploads use the XML API, which calls that `project-private`.
-    pub fn for_gcs(name: &str) -> Result<Acl> {
+    pub fn for_gcs(connector: Connector, name: &str) -> Result<Acl> {
         let mut dashed = String::new();
         for letter in name.chars() {
             dashed.extend(letter.is_ascii_uppercase().then_some('-'));
             dashed.push(letter.to_ascii_lowercase());
         }
         Ok(Acl {
+            connector,
             header: "x-goog-acl",
             value: header_value(&dashed)?,
             signer: None,
@@ -83,7 +86,7 @@ impl Signer {
 impl HttpConnector for Acl {
     fn connect(&self, options: &ClientOptions) -> object_store::Result<HttpClient> {
         Ok(HttpClient::new(Service {
-            client: Connector.connect(options)?,
+            client: self.connector.connect(options)?,
             acl: self.clone(),
         }))
     }
@@ -134,15 +137,15 @@ mod tests {
     #[tokio::test]
     async fn only_uploads_get_the_acl_and_their_signature_covers_it() {
         let credentials = Arc::new(StaticCredentialProvider::new(credential()));
-        let acl = Acl::for_s3("private", credentials, "region".into()).unwrap();
+        let acl = Acl::for_s3(Connector::default(), "private", credentials, "region".into()).unwrap();
         let upload = request_with(&acl, Method::PUT).await;
         assert_eq!(upload.headers()["x-amz-acl"], "private");
         assert_eq!(upload.headers()["x-amz-content-sha256"], "ab".repeat(32));
         assert!(upload.headers()["authorization"].to_str().unwrap().contains(";x-amz-acl;"));
         assert!(!request_with(&acl, Method::GET).await.headers().contains_key("x-amz-acl"));
 
-        let upload = request_with(&Acl::for_gcs("bucketOwnerRead").unwrap(), Method::PUT).await;
+        let upload = request_with(&Acl::for_gcs(Connector::default(), "bucketOwnerRead").unwrap(), Method::PUT).await;
         assert_eq!(upload.headers()["x-goog-acl"], "bucket-owner-read");
-        assert!(Acl::for_gcs("two words").is_err());
+        assert!(Acl::for_gcs(Connector::default(), "two words").is_err());
     }
 }

@@ -3,9 +3,13 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
+use base::MonoTime;
+use futures::{StreamExt as _, stream};
 use object_store::ObjectStore;
+use object_store::path::Path;
 use parking_lot::Mutex;
 
+use super::connect::Deletes;
 use super::{Location, Rejection};
 use crate::Result;
 use crate::blocking::unblock;
@@ -18,6 +22,7 @@ pub struct Client {
     /// The root of the bucket or file system.
     bucket: Location,
     store: Mutex<Arc<dyn ObjectStore>>,
+    deletes: Mutex<Deletes>,
 }
 
 /// The clients of the latest buckets.
@@ -28,7 +33,8 @@ impl Client {
     pub fn new(location: &Location) -> Result<Arc<Client>> {
         Ok(Arc::new(Client {
             bucket: location.with_path(String::new()),
-            store: Mutex::new(location.connect()?),
+            store: Mutex::new(location.connect(Deletes::InBulk)?),
+            deletes: Mutex::new(Deletes::InBulk),
         }))
     }
 
@@ -52,10 +58,32 @@ impl Client {
             match rejection {
                 Some(Rejection::Expired) => self.renew(used).await,
                 Some(Rejection::Skewed) => {}
-                Some(Rejection::Transient) | None => return Err(error),
+                Some(Rejection::Transient | Rejection::Archived | Rejection::Unsupported) | None => return Err(error),
             }
         }
         request().await
+    }
+
+    /// Deletes those of the objects that exist. After a failure, any of them may be gone.
+    pub async fn delete(&self, paths: &[Path]) -> object_store::Result<()> {
+        let delete = || async {
+            let mut outcomes = self.store().delete_stream(stream::iter(paths.to_vec()).map(Ok).boxed());
+            while let Some(outcome) = outcomes.next().await {
+                match outcome {
+                    Ok(_) | Err(object_store::Error::NotFound { .. }) => {}
+                    Err(error) => return Err(error),
+                }
+            }
+            Ok(())
+        };
+        match self.call(delete).await {
+            Err(error) if Rejection::of(&describe(&error)) == Some(Rejection::Unsupported) => {
+                *self.deletes.lock() = Deletes::Singly;
+                self.renew(self.store()).await;
+                self.call(delete).await
+            }
+            deleted => deleted,
+        }
     }
 
     /// A new store asks its provider for new credentials, even if the old ones should still be valid by this machine's clock.
@@ -65,8 +93,8 @@ impl Client {
         if !Arc::ptr_eq(&expired, &self.store()) {
             return;
         }
-        let bucket = self.bucket.clone();
-        if let Ok(store) = unblock(move || bucket.connect()).await {
+        let (bucket, deletes) = (self.bucket.clone(), *self.deletes.lock());
+        if let Ok(store) = unblock(move || bucket.connect(deletes)).await {
             *self.store.lock() = store;
         }
     }
@@ -83,6 +111,15 @@ impl Clients {
         clients.push_front(client.clone());
         clients.truncate(CLIENTS_MAX);
         Ok(client)
+    }
+
+    /// When any of the services last sent or accepted bytes.
+    pub fn last_progress(&self) -> Option<MonoTime> {
+        self.0
+            .lock()
+            .iter()
+            .filter_map(|client| client.bucket.2.last_progress())
+            .max()
     }
 }
 

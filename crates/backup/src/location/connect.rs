@@ -25,8 +25,6 @@ use super::parse::{invalid, is_plain_name};
 use super::role::AssumedRole;
 use crate::{Error, Result};
 
-/// One request carries a whole file.
-const REQUEST_TIMEOUT: &str = "120s";
 /// A request is repeated for this long while it fails with a transient error.
 pub(super) const RETRY_TIMEOUT: Duration = Duration::from_secs(300);
 pub(super) const BACKOFF_MAX: Duration = Duration::from_secs(5);
@@ -36,7 +34,7 @@ pub(super) const DEFAULT_REGION: &str = "us-east-1";
 
 /// Configures a builder with the settings that are not empty. The builders have the same methods, but no common trait.
 macro_rules! builder {
-    ($builder:ty, $has_credentials:expr, $endpoint:expr, $settings:expr) => {{
+    ($builder:ty, $connector:expr, $has_credentials:expr, $endpoint:expr, $settings:expr) => {{
         check_endpoint($endpoint, $has_credentials)?;
         let mut builder = if $has_credentials {
             <$builder>::new()
@@ -45,10 +43,7 @@ macro_rules! builder {
         };
         let allow_http = if $endpoint.starts_with("http://") { "true" } else { "" };
         let settings = $settings.map(|(key, value): (&str, &String)| (key, value.as_str()));
-        for (key, value) in settings
-            .into_iter()
-            .chain([("allow_http", allow_http), ("timeout", REQUEST_TIMEOUT)])
-        {
+        for (key, value) in settings.into_iter().chain([("allow_http", allow_http)]) {
             if !value.is_empty() {
                 builder = builder.with_config(key.parse().expect("the builder knows the key"), value);
             }
@@ -61,22 +56,30 @@ macro_rules! builder {
                 ..BackoffConfig::default()
             },
         };
-        builder.with_retry(retry).with_http_connector(Connector)
+        builder.with_retry(retry).with_http_connector($connector.clone())
     }};
+}
+
+/// Some services that are otherwise compatible with S3 have no request that deletes many objects.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Deletes {
+    InBulk,
+    Singly,
 }
 
 impl Location {
     /// Returns a client for the whole bucket or file system. A simulator provides one for all locations.
-    pub(super) fn connect(&self) -> Result<Arc<dyn ObjectStore>> {
+    pub(super) fn connect(&self, deletes: Deletes) -> Result<Arc<dyn ObjectStore>> {
         if let Some(bucket) = base::runtime::simulated() {
             return Ok(bucket);
         }
         tls::install_provider();
+        let connector = Connector(self.2.clone());
         let store = match &self.0 {
             Backend::Local(_) => Ok(Arc::new(LocalFileSystem::new()) as _),
-            Backend::S3(settings) => s3(settings),
-            Backend::Gcs(settings) => gcs(settings),
-            Backend::AzureBlobStorage(settings) => azure(settings),
+            Backend::S3(settings) => s3(settings, connector, deletes),
+            Backend::Gcs(settings) => gcs(settings, connector),
+            Backend::AzureBlobStorage(settings) => azure(settings, &connector),
         };
         store.map_err(|error| match error {
             Error::Location(reason) => Error::Location(self.redact(reason)),
@@ -90,7 +93,7 @@ impl Location {
     }
 }
 
-fn s3(s3: &S3) -> Result<Arc<dyn ObjectStore>> {
+fn s3(s3: &S3, connector: Connector, deletes: Deletes) -> Result<Arc<dyn ObjectStore>> {
     check_s3(s3)?;
     let virtual_endpoint = virtual_hosted_endpoint(s3);
     let endpoint = virtual_endpoint.as_ref().unwrap_or(&s3.endpoint);
@@ -104,11 +107,14 @@ fn s3(s3: &S3) -> Result<Arc<dyn ObjectStore>> {
         ("server_side_encryption", &s3.sse),
         ("sse_kms_key_id", &s3.sse_kms_key_id),
     ];
-    let builder = builder!(AmazonS3Builder, !s3.access_key.is_empty(), endpoint, settings);
+    let builder = builder!(AmazonS3Builder, connector, !s3.access_key.is_empty(), endpoint, settings);
     check_s3_environment(s3, &builder)?;
     // A bucket with Object Lock rejects an upload without a checksum. Signing computes this one anyway, so every upload has it,
     // whatever `object_lock_enabled` is.
     let mut builder = builder.with_checksum_algorithm(Checksum::SHA256);
+    if deletes == Deletes::Singly {
+        builder = builder.with_disable_bulk_delete(true);
+    }
     // An endpoint from the environment does not name the bucket.
     let has_other_endpoint = [AmazonS3ConfigKey::Endpoint, AmazonS3ConfigKey::S3Endpoint]
         .iter()
@@ -127,7 +133,7 @@ fn s3(s3: &S3) -> Result<Arc<dyn ObjectStore>> {
     if !s3.acl.is_empty() {
         let region = builder.get_config_value(&AmazonS3ConfigKey::Region);
         let region = region.unwrap_or_else(|| DEFAULT_REGION.to_owned());
-        builder = builder.with_http_connector(Acl::for_s3(&s3.acl, credentials.clone(), region)?);
+        builder = builder.with_http_connector(Acl::for_s3(connector, &s3.acl, credentials.clone(), region)?);
     }
     shared(builder.with_credentials(credentials).build())
 }
@@ -193,7 +199,7 @@ fn shared(built: object_store::Result<impl ObjectStore>) -> Result<Arc<dyn Objec
     Ok(Arc::new(built.map_err(|error| invalid(error.to_string()))?))
 }
 
-fn gcs(gcs: &Gcs) -> Result<Arc<dyn ObjectStore>> {
+fn gcs(gcs: &Gcs, connector: Connector) -> Result<Arc<dyn ObjectStore>> {
     check_names([&gcs.bucket, &gcs.storage_class])?;
     check_gcs_credentials(&gcs.credentials_blob)?;
     let settings = [
@@ -202,9 +208,9 @@ fn gcs(gcs: &Gcs) -> Result<Arc<dyn ObjectStore>> {
         ("service_account_key", &gcs.credentials_blob),
     ];
     let has_credentials = !gcs.credentials_blob.is_empty();
-    let mut builder = builder!(GoogleCloudStorageBuilder, has_credentials, &gcs.endpoint, settings);
+    let mut builder = builder!(GoogleCloudStorageBuilder, connector, has_credentials, &gcs.endpoint, settings);
     if !gcs.predefined_acl.is_empty() {
-        builder = builder.with_http_connector(Acl::for_gcs(&gcs.predefined_acl)?);
+        builder = builder.with_http_connector(Acl::for_gcs(connector, &gcs.predefined_acl)?);
     }
     shared(builder.build())
 }
@@ -221,7 +227,7 @@ fn check_gcs_credentials(json: &str) -> Result<()> {
     }
 }
 
-fn azure(azure: &AzureBlobStorage) -> Result<Arc<dyn ObjectStore>> {
+fn azure(azure: &AzureBlobStorage, connector: &Connector) -> Result<Arc<dyn ObjectStore>> {
     if !azure.encryption_scope.is_empty() || azure.encryption_key.is_some() {
         return Err(Error::Unsupported("an Azure encryption scope or key"));
     }
@@ -234,7 +240,7 @@ fn azure(azure: &AzureBlobStorage) -> Result<Arc<dyn ObjectStore>> {
         ("sas_token", &azure.access_sig),
     ];
     let has_credentials = !azure.shared_key.is_empty() || !azure.access_sig.is_empty();
-    shared(builder!(MicrosoftAzureBuilder, has_credentials, &azure.endpoint, settings).build())
+    shared(builder!(MicrosoftAzureBuilder, connector, has_credentials, &azure.endpoint, settings).build())
 }
 
 fn check_names<const N: usize>(names: [&str; N]) -> Result<()> {

@@ -9,22 +9,25 @@ use std::time::Duration;
 use base::MonoTime;
 use bytes::Bytes;
 use object_store::ClientOptions;
-use object_store::client::{
-    HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpResponse, HttpService, ReqwestConnector,
-};
+use object_store::client::{HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpResponse, HttpService};
 use reqwest::{Method, StatusCode};
 
+use super::describe;
+use super::listing::without_invalid_keys;
+use super::obstacles::Obstacles;
 use super::response::{effective_status, is_cut_short};
+use super::transport::{STALL_TIMEOUT, Transport};
 
 /// A server that has never responded is retried only for this long, because its address or certificate is probably wrong.
 const FIRST_CONTACT_TIMEOUT: Duration = Duration::from_secs(5);
 
-#[derive(Debug)]
-pub struct Connector;
+#[derive(Clone, Debug, Default)]
+pub struct Connector(pub Obstacles);
 
 #[derive(Debug)]
 struct Service {
-    client: HttpClient,
+    transport: Transport,
+    obstacles: Obstacles,
     has_responded: AtomicBool,
     first_request: OnceLock<MonoTime>,
 }
@@ -48,8 +51,13 @@ pub fn is_denial(error: &(dyn Error + 'static)) -> bool {
 
 impl HttpConnector for Connector {
     fn connect(&self, options: &ClientOptions) -> object_store::Result<HttpClient> {
+        let transport = Transport::new(options, STALL_TIMEOUT).map_err(|error| object_store::Error::Generic {
+            store: "HTTP client",
+            source: error.into(),
+        })?;
         Ok(HttpClient::new(Service {
-            client: ReqwestConnector::default().connect(options)?,
+            transport,
+            obstacles: self.0.clone(),
             has_responded: AtomicBool::new(false),
             first_request: OnceLock::new(),
         }))
@@ -61,8 +69,14 @@ impl HttpService for Service {
     async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
         let first_request = *self.first_request.get_or_init(MonoTime::now);
         let is_listing = is_listing(request.uri().query().unwrap_or_default());
-        let is_download = request.method() == Method::GET && !is_listing;
-        let response = self.exchange(request, is_download).await.map_err(|error| {
+        let (name, started) = (format!("{} {}", request.method(), request.uri().path()), MonoTime::now());
+        let outcome = self.exchange(request, is_listing).await;
+        let failure = match outcome.as_ref().map(HttpResponse::status) {
+            Ok(status) => is_transient(status).then(|| format!("the service responds with {status}")),
+            Err(error) => Some(describe(error)),
+        };
+        self.obstacles.on_attempt(name, [started, MonoTime::now()], failure);
+        let response = outcome.map_err(|error| {
             if self.has_responded.load(Ordering::Relaxed) {
                 // This kind is always retried. Every request of a backup is safe to repeat, also a conditional write.
                 HttpError::new(HttpErrorKind::Request, error)
@@ -83,8 +97,9 @@ impl HttpService for Service {
 
 impl Service {
     /// Reads the whole response unless it is a file, because its body may turn it into a failure or into a transient one.
-    async fn exchange(&self, request: HttpRequest, is_download: bool) -> Result<HttpResponse, HttpError> {
-        let response = self.client.execute(request).await?;
+    async fn exchange(&self, request: HttpRequest, is_listing: bool) -> Result<HttpResponse, HttpError> {
+        let is_download = request.method() == Method::GET && !is_listing;
+        let response = self.transport.send(request, &self.obstacles).await?;
         self.has_responded.store(true, Ordering::Relaxed);
         if is_download && response.status().is_success() {
             return Ok(response);
@@ -98,8 +113,17 @@ impl Service {
             return Ok(HttpResponse::from_parts(head, reason.into()));
         }
         head.status = effective_status(head.status, &text);
+        let body = if is_listing {
+            without_invalid_keys(&text).into()
+        } else {
+            body
+        };
         Ok(HttpResponse::from_parts(head, body.into()))
     }
+}
+
+fn is_transient(status: StatusCode) -> bool {
+    status.is_server_error() || matches!(status, StatusCode::TOO_MANY_REQUESTS | StatusCode::REQUEST_TIMEOUT)
 }
 
 fn is_listing(query: &str) -> bool {

@@ -53,7 +53,7 @@ impl Location {
                 parameters.known.join(", ")
             )));
         }
-        Ok(Location(backend, None).join(&decode(prefix)))
+        Ok(Location(backend, None, Default::default()).join(&decode(prefix)))
     }
 }
 
@@ -79,7 +79,7 @@ fn local(path: &str) -> Result<Location> {
         .as_deref()
         .and_then(Path::to_str)
         .ok_or_else(|| invalid("the path is not UTF-8"))?;
-    Ok(Location(Backend::Local(Local::default()), None).join(path))
+    Ok(Location(Backend::Local(Local::default()), None, Default::default()).join(path))
 }
 
 fn s3(bucket: String, parameters: &mut Parameters) -> Result<Backend> {

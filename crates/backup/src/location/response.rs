@@ -36,7 +36,7 @@ const AZURE_DETAILS: [(&str, Rejection); 4] = [
     ("Request date header too old", Rejection::Skewed),
 ];
 
-/// A failure that another attempt may overcome.
+/// A failure that requires more than an error message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Rejection {
     /// The same request may succeed later.
@@ -45,6 +45,10 @@ pub enum Rejection {
     Skewed,
     /// The request needs new credentials.
     Expired,
+    /// The object is in a tier that cannot be read at once.
+    Archived,
+    /// The service lacks this kind of request.
+    Unsupported,
 }
 
 impl Rejection {
@@ -57,6 +61,8 @@ impl Rejection {
                 let found = AZURE_DETAILS.iter().find(|(detail, _)| text.contains(*detail));
                 found.map(|(_, rejection)| *rejection)
             }
+            "BlobArchived" | "BlobBeingRehydrated" | "InvalidObjectState" => Some(Rejection::Archived),
+            "NotImplemented" | "MethodNotAllowed" => Some(Rejection::Unsupported),
             code => TRANSIENT_CODES.contains(&code).then_some(Rejection::Transient),
         }
     }
@@ -66,7 +72,8 @@ impl Rejection {
 /// with the status 200 as an empty listing.
 pub fn effective_status(status: StatusCode, body: &str) -> StatusCode {
     let hides_error = status.is_success() && is_error_document(body);
-    if (hides_error || status.is_client_error()) && Rejection::of(body) == Some(Rejection::Transient) {
+    let is_transient = (hides_error || status.is_client_error()) && Rejection::of(body) == Some(Rejection::Transient);
+    if is_transient || (status.is_success() && has_transient_part(body)) {
         StatusCode::SERVICE_UNAVAILABLE
     } else if hides_error || status == StatusCode::NOT_IMPLEMENTED {
         // A service does not start to support conditional writes after a while.
@@ -85,6 +92,16 @@ pub fn is_cut_short(body: &str) -> bool {
 pub fn element<'a>(xml: &'a str, name: &str) -> Option<&'a str> {
     let (_, rest) = xml.split_once(&format!("<{name}>"))?;
     Some(rest.split_once('<')?.0.trim())
+}
+
+/// Returns true if the response to a batch of deletions has a failure that another attempt may overcome.
+fn has_transient_part(body: &str) -> bool {
+    if body.starts_with("--") {
+        let mut statuses = body.lines().filter_map(|line| line.strip_prefix("HTTP/1.1 ")?.get(..3));
+        return statuses.any(|status| matches!(status, "408" | "429" | "500" | "502" | "503" | "504"));
+    }
+    let mut errors = body.split("<Error>").skip(1);
+    errors.any(|error| Rejection::of(error) == Some(Rejection::Transient))
 }
 
 /// The result of a deletion also has `Error` elements, but not as its root.
@@ -113,7 +130,14 @@ mod tests {
             (403, error("RequestTimeTooSkewed"), 403),
             (404, error("NoSuchKey"), 404),
             (501, error("NotImplemented"), 400),
+            (200, failed_key.replace("AccessDenied", "SlowDown"), 503),
             (200, failed_key, 200),
+            (
+                202,
+                "--b\r\nHTTP/1.1 202 Accepted\r\n--b\r\nHTTP/1.1 503 Busy\r\n--b--".to_owned(),
+                503,
+            ),
+            (202, "--b\r\nHTTP/1.1 404 BlobNotFound\r\n--b--".to_owned(), 202),
             (200, String::new(), 200),
         ] {
             let status = StatusCode::from_u16(status).unwrap();

@@ -59,7 +59,9 @@ impl AssumedRole {
         form.extend_pairs((!s3.external_id.is_empty()).then_some(("ExternalId", &s3.external_id)));
         Ok(AssumedRole {
             caller,
-            client: Connector.connect(&options).map_err(|error| invalid(error.to_string()))?,
+            client: Connector::default()
+                .connect(&options)
+                .map_err(|error| invalid(error.to_string()))?,
             endpoint: endpoint.ok_or_else(|| invalid("the STS endpoint is not a URL"))?,
             region: region.to_owned(),
             form: form.finish(),

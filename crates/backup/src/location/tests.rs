@@ -28,7 +28,7 @@ fn every_cloud_is_configured_and_displayed_without_credentials() {
     ] {
         let location = parse(url).unwrap();
         assert_eq!(location.to_string(), shown);
-        location.connect().unwrap();
+        location.connect(connect::Deletes::InBulk).unwrap();
     }
 }
 
@@ -44,7 +44,9 @@ fn errors_do_not_quote_credentials() {
         &format!("{S3}&session-token=SECRET%0A"),
         &format!("{S3}&region=a/b"),
     ] {
-        let error = parse(url).and_then(|location| location.connect().map(drop)).expect_err(url);
+        let error = parse(url)
+            .and_then(|location| location.connect(connect::Deletes::InBulk).map(drop))
+            .expect_err(url);
         assert!(!error.to_string().contains("SECRET"), "{error}");
     }
     let message = parse(S3).unwrap().redact("SECRET1 SECRET+2/ ?sig=a%2B&b".into());
@@ -123,7 +125,7 @@ fn a_setting_that_would_have_no_effect_is_rejected() {
         let mut location = parse(S3).unwrap();
         let Backend::S3(s3) = &mut location.0 else { panic!("{S3}") };
         change(s3);
-        let error = location.connect().map(drop).expect_err(expected);
+        let error = location.connect(connect::Deletes::InBulk).map(drop).expect_err(expected);
         assert!(error.to_string().contains(expected), "{error}");
     }
 }
@@ -143,7 +145,7 @@ fn an_unsupported_type_of_gcs_credentials_is_named() {
         let url = format!("gs://bucket/a?credentials-file={}", file.path().display());
         let error = Location::parse_with(&url, &|_| None)
             .unwrap()
-            .connect()
+            .connect(connect::Deletes::InBulk)
             .unwrap_err()
             .to_string();
         assert!(

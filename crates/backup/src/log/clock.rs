@@ -11,7 +11,7 @@ use crate::directory::Directory;
 use crate::ownership::{Branch, Term};
 use crate::{Error, Result};
 
-const PREFIX: &str = "CLOCK_";
+pub(crate) const PREFIX: &str = "CLOCK_";
 
 /// Formats the time of a timestamp, such as `2026-03-01T12:00:00.250Z`. As a `--to-time`, it selects `ts` or an earlier one.
 pub fn time(clock: &ClockMap, ts: Ts) -> String {

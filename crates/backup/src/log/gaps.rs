@@ -7,6 +7,8 @@ use crate::{migrate, span};
 
 /// The cause of the gap of fenced keys. The log has their last state, but their writes go to another cluster.
 pub const SWITCHOVER: &str = "a switchover";
+/// The cause of a standby's gap. A follower that resumes recognizes the gap by it.
+pub const STANDBY: &str = "a standby";
 
 /// Returns the times that a restore of the `selected` keys must avoid.
 ///
@@ -30,6 +32,13 @@ pub fn preventing(mut gaps: Vec<Gap>, selected: &[Span]) -> Vec<Gap> {
         }
     }
     gaps
+}
+
+/// Returns false for a transactional gap among the raw keys of API V2, such as the destruction of a keyspace leaves.
+pub fn may_have_keys(gap: &Gap) -> bool {
+    let is_raw = |key: &[u8]| key.starts_with(b"r");
+    let span = gap.span.as_ref().filter(|span| span.family() == Family::Txn);
+    !span.is_some_and(|span| is_raw(&span.start) && is_raw(&span.end))
 }
 
 /// Joins the gaps of one cause that overlap in time and whose keys overlap or touch. The result covers them, and may cover

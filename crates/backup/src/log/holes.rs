@@ -77,6 +77,7 @@ mod tests {
         let log = [[10, 20, 18], [30, 40, 38], [50, 50, 0], [50, 60, 58]];
         assert_eq!(holes(&log, 70), [(21, 30, false), (41, 50, true), (61, 70, false)]);
         assert_eq!(holes(&[], 70), []);
+        assert_eq!(holes(&[[10, 20, 18], [50, 50, 50]], 50), [(21, 50, true)]);
     }
 
     #[test]

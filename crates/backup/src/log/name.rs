@@ -5,6 +5,7 @@ use std::fmt;
 use base::Ts;
 
 const TS_DIGITS: usize = 20;
+pub const STANDBY_SUFFIX: &str = "_standby";
 
 /// Describes a segment, so that a listing is enough to find the restorable times.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -59,9 +60,9 @@ impl SegmentName {
         (name.from <= name.to && name.confirmed <= name.to && name.to_string() == file).then_some(name)
     }
 
-    /// Returns true if the follower started here without continuing an earlier segment.
+    /// Returns true if the follower started here without continuing an earlier segment. Only a start at a handover is confirmed.
     pub fn is_start(&self) -> bool {
-        self.from == self.to && self.confirmed == Ts(0)
+        self.from == self.to && [Ts(0), self.to].contains(&self.confirmed)
     }
 
     pub fn change_files(&self) -> impl Iterator<Item = String> {
@@ -106,7 +107,12 @@ pub fn parse_change_file(file: &str) -> Option<(Ts, &str, u32)> {
 
 /// The name of the file that states that a standby has written to the keys after the track had confirmed this time.
 pub fn standby_marker(confirmed: Ts) -> String {
-    format!("{}_standby", prefix(confirmed))
+    format!("{}{STANDBY_SUFFIX}", prefix(confirmed))
+}
+
+/// The name of a file with which an idle follower tests the storage. It deletes the file at once.
+pub fn probe(checkpoint: Ts) -> String {
+    format!("{}_probe", prefix(checkpoint))
 }
 
 /// The timestamp at the start of a name. Files of other programs have none.

@@ -26,12 +26,23 @@ pub async fn read<M: Message + Default>(directory: &Directory, prefix: &str) -> 
 
 /// `now` is a new timestamp.
 pub async fn write(directory: &Directory, prefix: &str, message: &impl Message, now: Ts) -> Result<()> {
-    let newest = format!("{prefix}{}", name::prefix(now));
-    directory.create_message(&newest, message).await?;
-    let files = directory.names().await?.files;
-    for file in files.iter().filter(|file| matches(file, prefix) && **file < newest) {
-        directory.discard(file).await;
-    }
+    directory
+        .create_message(&format!("{prefix}{}", name::prefix(now)), message)
+        .await?;
+    discard_earlier(directory, prefix).await
+}
+
+pub(crate) async fn discard_earlier(directory: &Directory, prefix: &str) -> Result<()> {
+    let mut files = Vec::from_iter(
+        directory
+            .names()
+            .await?
+            .files
+            .into_iter()
+            .filter(|file| matches(file, prefix)),
+    );
+    files.pop();
+    let _left_for_a_prune = directory.try_discard(&files).await;
     Ok(())
 }
 

@@ -91,6 +91,22 @@ impl Stated {
 }
 
 impl Track {
+    /// Gives the copy of the log in `parent` the statement of the last of its `segments` that has one.
+    pub(crate) async fn copy_statement(&self, parent: &Directory, segments: &[&SegmentName]) -> Result<()> {
+        let Some(last) = self.stated.segments.iter().rfind(|stated| segments.contains(stated)) else {
+            return Ok(());
+        };
+        let track = track_name(&self.span);
+        parent.join(DIRECTORY)?.create_message(&file(track, last), &()).await?;
+        parent.join(super::DIRECTORY)?.create_message(&marker(track), &()).await
+    }
+
+    /// Returns the files that state a segment which ends before `ts`. The last statement is never among them.
+    pub(crate) fn statements_before(&self, ts: Ts) -> Vec<String> {
+        let earlier = self.stated.segments.iter().rev().skip(1).filter(|name| name.to < ts);
+        earlier.rev().map(|name| file(track_name(&self.span), name)).collect()
+    }
+
     /// Returns the missing file if the track may have lost changes after `ts` at its end.
     pub fn missing_end(&self, ts: Ts) -> Option<Error> {
         if self.stated.is_lost {
@@ -129,7 +145,7 @@ impl Writer {
 
     /// States that the track has `segment`, which must not be idle.
     pub async fn write(&mut self, segment: &SegmentName) -> Result<()> {
-        self.statements.create_message(&self.file(segment), &()).await?;
+        self.statements.create_message(&file(self.track, segment), &()).await?;
         self.written.push_back(segment.clone());
         if !self.is_required {
             self.log.create_message(&marker(self.track), &()).await?;
@@ -137,14 +153,14 @@ impl Writer {
         }
         let excess = self.written.len().saturating_sub(KEPT).min(DISCARDS_MAX);
         for old in Vec::from_iter(self.written.drain(..excess)) {
-            self.statements.discard(&self.file(&old)).await;
+            self.statements.discard(&file(self.track, &old)).await;
         }
         Ok(())
     }
+}
 
-    fn file(&self, segment: &SegmentName) -> String {
-        format!("{}_{segment}{SUFFIX}", self.track)
-    }
+fn file(track: &str, segment: &SegmentName) -> String {
+    format!("{track}_{segment}{SUFFIX}")
 }
 
 fn parse(statements: &[String], track: &str) -> impl Iterator<Item = SegmentName> {

@@ -11,14 +11,14 @@ use std::collections::BTreeSet;
 use base::WallTime;
 use proto::ferrite_backup::Manifest;
 
-use super::{Decision, LogDecision, Place, Plan, judge};
-use crate::catalog::{self, pruning_marker};
+use super::{Decision, LogDecision, Place, Plan, judge, leftovers};
 use crate::directory::Directory;
 use crate::log::FileSet;
 use crate::ownership::Ownership;
+use crate::pruning::Marker;
 use crate::stored::Entry;
 use crate::summary::{MANIFEST, STARTED};
-use crate::{Error, Progress, ReadOptions, Report, Result, hold, increments, sections};
+use crate::{Error, Progress, ReadOptions, Report, Result, catalog, hold, increments, sections};
 
 /// Each step reports progress.
 const FILES_PER_STEP: usize = 16 * 1024;
@@ -98,16 +98,16 @@ async fn delete_backups(plan: &Plan, report: Report<'_>) -> Result<()> {
 }
 
 async fn mark_and_delete(plan: &Plan, known: &BTreeSet<String>, entry: &Entry, id: &str, report: Report<'_>) -> Result<()> {
-    let (directory, marker) = (&entry.directory, pruning_marker(id));
+    let directory = &entry.directory;
+    let (marker, _) = Marker::current(directory, id).await?;
     if directory.exists(MANIFEST).await? {
-        // Pruning must also work on a full disk, and with credentials that cannot write.
-        let _may_fail = directory.create_message(&marker, &()).await;
+        marker.write().await;
     }
     let deleted = match check_directory(plan, known, id).await {
         Ok(()) => delete_backup(entry, id, plan.now, report).await,
         Err(error) => Err(error),
     };
-    directory.discard(&marker).await;
+    marker.remove().await;
     directory.remove_if_empty().await;
     deleted
 }
@@ -145,6 +145,8 @@ async fn delete_backup(entry: &Entry, id: &str, now: WallTime, report: Report<'_
         return Err(changed(directory, format!("{} has a new increment", entry.location)));
     }
     files.retain(|name| name.starts_with(&prefix));
+    // These are younger than the backup, so a retention period may still protect them.
+    let (notes, files): (Vec<_>, Vec<_>) = files.into_iter().partition(|name| leftovers::is_note(name));
     delete_files(directory, &FileSet::from_iter(files), report).await?;
     sections::delete(directory, &prefix, report).await?;
 
@@ -156,7 +158,9 @@ async fn delete_backup(entry: &Entry, id: &str, now: WallTime, report: Report<'_
             Err(error) => return Err(error),
         }
     }
-    directory.delete(&markers).await
+    directory.delete(&markers).await?;
+    let _left_for_a_later_prune = directory.try_discard(&notes).await;
+    Ok(())
 }
 
 /// Lists the directory only once, because that of a log can have millions of files.

@@ -46,6 +46,17 @@ pub async fn backups(parent: &Directory, entries: Vec<Entry>, keep: Duration, no
             entry,
         });
     }
+    // An archived backup may be an increment of any earlier one.
+    let archived_before = decisions.iter().filter_map(|decision| decision.entry.archived_before).max();
+    for decision in &mut decisions {
+        if decision
+            .entry
+            .snapshot_time()
+            .is_some_and(|time| Some(time) < archived_before)
+        {
+            decision.keep(Verdict::KeepBase);
+        }
+    }
     decisions.sort_by_key(|decision| decision.snapshot_ts.unwrap_or(Ts::MAX));
     Ok(decisions)
 }
@@ -116,6 +127,7 @@ async fn judge(parent: &Directory, entry: &Entry, place: Place, keep: Duration, 
         _ if entry.is_foreign => return Ok(Verdict::KeepForeign),
         Some(header) => (&header.id, age(migrate::snapshot_time(header).0)),
         None if entry.summary.is_ok() => return Ok(Verdict::KeepTikv),
+        None if entry.archived_before.is_some() => return Ok(Verdict::KeepArchived),
         None => return Ok(Verdict::KeepUnreadable),
     };
     if place == Place::Elsewhere {

@@ -14,11 +14,10 @@ use proto::ferrite_backup::Manifest;
 use super::decide::restorable_here;
 use super::delete::changed;
 use super::{Decision, Plan};
-use crate::catalog::pruning_marker;
 use crate::log::verifier::{Verifier, verify_sections};
 use crate::stored::{Backup, verified_marker};
 use crate::summary::MANIFEST;
-use crate::{Error, Report, Result, sections};
+use crate::{Error, Report, Result, pruning, sections};
 
 /// Who reads the backups that remain.
 pub struct Reader<'a, V> {
@@ -90,7 +89,7 @@ async fn verify(plan: &Plan, backup: &Backup, verifier: &impl Verifier, report: 
     };
     let location = directory.location.to_string();
     // In this order, because a prune removes its marker after the manifest.
-    if directory.exists(&pruning_marker(id)).await? || !directory.exists(MANIFEST).await? {
+    if pruning::find(directory, id).await?.is_some() || !directory.exists(MANIFEST).await? {
         return Err(changed(&plan.directory, format!("another prune is deleting {location}")));
     }
     directory.discard(&verified_marker(id)).await;

@@ -16,7 +16,8 @@ use crate::retry::retry;
 use crate::{Error, Result};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
-/// A call may wait for a thread and for slow storage. Pings detect a dead peer much sooner.
+/// A call may wait for a thread and for slow storage. Pings detect a dead peer much sooner. A store gets this time again for as long
+/// as it moves bytes to or from a bucket.
 const CALL_TIMEOUT: Duration = Duration::from_secs(900);
 /// The interval and the timeout of pings. A call to PD must leave a broken link before a job's lease expires.
 const STORE_PINGS: (Duration, Duration) = (Duration::from_secs(10), Duration::from_secs(20));
@@ -77,7 +78,8 @@ impl Connections {
             // Only the leader issues timestamps, so this makes the client find it.
             self.pd().timestamp().await?;
             let (url, is_relayed) = (self.pd().leader_url(), self.pd().is_relayed());
-            unpack("PD".to_owned(), call(self.channel(&url, is_relayed, PD_PINGS)?).await)
+            let response = within(CALL_TIMEOUT, call(self.channel(&url, is_relayed, PD_PINGS)?)).await;
+            unpack("PD".to_owned(), response)
         })
         .await
     }
@@ -85,18 +87,15 @@ impl Connections {
     /// Calls a store once.
     pub async fn call_store<T>(&self, id: u64, call: impl AsyncFnOnce(Channel) -> Result<Response<T>, Status>) -> Result<T> {
         let address = self.routes.address(StoreId(id)).await?;
-        unpack(
-            format!("store {id} at {address}"),
-            call(self.channel(&address, false, STORE_PINGS)?).await,
-        )
+        let channel = self.channel(&address, false, STORE_PINGS)?;
+        let transfer_idle = || Box::pin(transfer_idle(channel.clone()));
+        let response = while_transferring(CALL_TIMEOUT, call(channel.clone()), transfer_idle).await;
+        unpack(format!("store {id} at {address}"), response)
     }
 
     /// Asks a store for its limits, once. This also tests whether the store is reachable.
     pub async fn limits(&self, store: u64, timeout: Duration) -> Result<Limits> {
-        let call = async |channel| {
-            let response = runtime::timeout(timeout, BackupStoreClient::new(channel).get_limits(LimitsRequest {})).await;
-            response.unwrap_or_else(|_| Err(Status::deadline_exceeded(format!("no response within {timeout:?}"))))
-        };
+        let call = async |channel| within(timeout, BackupStoreClient::new(channel).get_limits(LimitsRequest {})).await;
         self.call_store(store, call).await
     }
 
@@ -111,12 +110,42 @@ impl Connections {
         let key = format!("{address} {is_pd_relay} {}", endpoint.uri());
         let endpoint = endpoint
             .connect_timeout(CONNECT_TIMEOUT)
-            .timeout(CALL_TIMEOUT)
             .http2_keep_alive_interval(interval)
             .keep_alive_timeout(timeout);
         let mut channels = self.channels.lock();
         Ok(channels.entry(key).or_insert_with(|| dialer.channel(endpoint)).clone())
     }
+}
+
+async fn within<T>(timeout: Duration, call: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
+    runtime::timeout(timeout, call)
+        .await
+        .unwrap_or_else(|_| Err(timed_out(timeout)))
+}
+
+/// Waits for `call` until the store's transfers have made no progress for `timeout`, and at least for that long.
+async fn while_transferring<T, F: Future<Output = Option<Duration>>>(
+    timeout: Duration,
+    call: impl Future<Output = Result<T, Status>>,
+    transfer_idle: impl Fn() -> F,
+) -> Result<T, Status> {
+    let (mut call, mut left) = (std::pin::pin!(call), timeout);
+    while !left.is_zero() {
+        if let Ok(response) = runtime::timeout(left, &mut call).await {
+            return response;
+        }
+        left = timeout.saturating_sub(transfer_idle().await.unwrap_or(timeout));
+    }
+    Err(timed_out(timeout))
+}
+
+async fn transfer_idle(channel: Channel) -> Option<Duration> {
+    let limits = within(STORE_PINGS.1, BackupStoreClient::new(channel).get_limits(LimitsRequest {})).await;
+    limits.ok()?.into_inner().transfer_idle_ms.map(Duration::from_millis)
+}
+
+fn timed_out(timeout: Duration) -> Status {
+    Status::deadline_exceeded(format!("no response within {timeout:?}"))
 }
 
 fn unpack<T>(peer: String, response: Result<Response<T>, Status>) -> Result<T> {
@@ -128,4 +157,34 @@ fn unpack<T>(peer: String, response: Result<Response<T>, Status>) -> Result<T> {
             _ => status.message().to_owned(),
         },
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+    use std::task::Poll;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_call_times_out_only_after_the_store_has_stopped_transferring() {
+        const TIMEOUT: Duration = Duration::from_millis(1);
+        // The call ends with the last answer of the store.
+        let succeeds = async |answers: &[Option<Duration>]| {
+            let asked = Cell::new(0);
+            let call = std::future::poll_fn(|_| {
+                if asked.get() < answers.len() {
+                    Poll::Pending
+                } else {
+                    Poll::Ready(Ok(()))
+                }
+            });
+            let idle = || std::future::ready(answers[asked.replace(asked.get() + 1)]);
+            while_transferring(TIMEOUT, call, idle).await.is_ok()
+        };
+        let moving = Some(Duration::ZERO);
+        assert!(succeeds(&[moving; 5]).await);
+        assert!(!succeeds(&[moving, Some(TIMEOUT), moving]).await);
+        assert!(!succeeds(&[None, moving]).await);
+    }
 }

@@ -28,6 +28,8 @@ struct Sum {
     /// Transactional pairs that have expired by this time are also counted separately. No sweep removes them during a restore.
     now: WallTime,
     omits_leases: bool,
+    /// Like `cutoff`, for the transactional pairs of a snapshot.
+    txn_cutoff: Option<WallTime>,
 }
 
 impl BackupService {
@@ -48,6 +50,8 @@ impl BackupService {
         let snapshot = self.view(&call, &span, &mut ReadOptions::snapshot(ts), Ts(0)).await?;
         let mut sum = Sum::new(self.parts.api, &span, 0);
         sum.omits_leases = self.parts.txn.recognizes_leases();
+        sum.txn_cutoff =
+            (request.expiry_cutoff_seconds > 0).then(|| WallTime(request.expiry_cutoff_seconds.saturating_mul(1000)));
         let scan = move || mvcc::scan_changes(&*snapshot, (&span.start, &span.end), (Ts(0), ts), &mut sum).map(|_| sum.checksum);
         slot.run(scan).await.map_err(read_error)
     }
@@ -108,6 +112,7 @@ impl Sum {
             cutoff: applies.then_some(now),
             now,
             omits_leases: false,
+            txn_cutoff: None,
         }
     }
 
@@ -147,7 +152,8 @@ impl ChangeSink for Sum {
 
     #[inline]
     fn on_change(&mut self, version: Version) {
-        let is_omitted = |value: &&[u8]| self.omits_leases && lease::is_lease(value, version.expires_at);
+        let may_be_swept = self.txn_cutoff.is_some_and(|cutoff| version.expires_at.has_passed(cutoff));
+        let is_omitted = |value: &&[u8]| may_be_swept || (self.omits_leases && lease::is_lease(value, version.expires_at));
         if let Some(value) = version.value.filter(|value| !is_omitted(value)) {
             self.add(version.key, value, version.expires_at);
         }

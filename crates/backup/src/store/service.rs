@@ -61,6 +61,7 @@ impl BackupService {
         Ok(Limits {
             usable_bytes: free.0.saturating_sub(self.parts.disk_reserve.0),
             entry_bytes_max: self.parts.entry_max.0,
+            transfer_idle_ms: (self.clients.last_progress()).map(|last| base::MonoTime::now().since(last).as_millis() as u64),
         })
     }
 

@@ -46,3 +46,15 @@ pub const LOG_REACH: Gate = Gate {
     level: ClusterLevel(7),
     feature: "a log that states its reach",
 };
+
+/// A removed keyspace keeps its data for a grace period.
+pub const KEYSPACE_GRACE: Gate = Gate {
+    level: ClusterLevel(7),
+    feature: "a grace period for removed keyspaces",
+};
+
+/// Schedules follow the primary, are rehearsed, and record what holds up a run.
+pub const FOLLOWING_SCHEDULES: Gate = Gate {
+    level: ClusterLevel(7),
+    feature: "a schedule that is rehearsed, overwrites a cluster or follows the primary",
+};

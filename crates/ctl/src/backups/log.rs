@@ -4,9 +4,9 @@ use std::io::Write;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use backup::catalog::Windows;
-use backup::log::{Interval, LogSummary, Target};
-use backup::{Coverage, Location};
+use backup::Location;
+use backup::catalog::Period;
+use backup::log::{LogSummary, Target};
 use base::{TimeSpan, Ts};
 use recovery::follower::Stop;
 use recovery::{Feeds, FollowOptions, Follower, Kind};
@@ -66,6 +66,7 @@ pub async fn follow(global: &Args, out: &mut Output<impl Write>, args: &FollowAr
         interval,
         keep_history,
         rate_limit: args.rate_limit,
+        handover: None,
     };
     let cluster = crate::connect_for_job(global).await?;
     let follower = Follower {
@@ -99,53 +100,36 @@ pub fn parse_time(text: &str) -> Result<Target, String> {
 }
 
 /// Prints a second table after the backups.
-pub fn print_windows(out: &mut Output<impl Write>, log: &Windows) -> Result<()> {
-    if log.windows.is_empty() {
-        eprintln!(
-            "{} restores no time yet, because it continues no complete backup",
-            log.location
-        );
-    }
-    if let Some(error) = &log.clock_error {
-        eprintln!("warning: {error}; these times may be too late, so pass a timestamp or `latest` to --to-time");
-    }
-    let row = |state: &str, times: Interval, keys: &Coverage, data: &[&str], cause: Option<&str>| {
-        let [from, to] = times.times(&log.clock);
+pub fn print_periods(out: &mut Output<impl Write>, periods: &[Period]) -> Result<()> {
+    let row = |period: &Period| {
+        let [from, to] = period.clock_times.clone();
         vec![
-            ("location", log.location.clone().into()),
-            ("state", state.into()),
+            ("location", period.location.clone().into()),
+            ("state", if period.cause.is_some() { "gap" } else { "window" }.into()),
             ("from", from.into()),
             ("to", to.into()),
-            ("from_ts", times.from.0.into()),
-            ("to_ts", times.to.0.into()),
-            ("data", data.to_vec().into()),
-            ("range", keys.to_string().into()),
-            ("cause", cause.into()),
+            ("from_ts", period.times.from.0.into()),
+            ("to_ts", period.times.to.0.into()),
+            ("data", period.data.clone().into()),
+            ("range", period.keys.to_string().into()),
+            ("keyspace", period.keyspace.clone().into()),
+            ("cause", period.cause.clone().into()),
         ]
     };
-    let windows = log
-        .windows
-        .iter()
-        .map(|window| row("window", *window, &log.keys, &log.data, None));
-    let gaps = log
-        .gaps
-        .iter()
-        .map(|gap| row("gap", gap.times, &gap.keys, &[gap.data], Some(gap.cause.as_str())));
-    let holes = log
-        .holes
-        .iter()
-        .map(|hole| row("hole", hole.times, &log.keys, &[hole.data], Some(hole.cause())));
+    if periods.is_empty() {
+        return Ok(());
+    }
     if !out.is_json() {
         out.row(Vec::new())?;
     }
-    Ok(out.table(windows.chain(gaps).chain(holes).collect())?)
+    Ok(out.table(periods.iter().map(row).collect())?)
 }
 
-/// Also prints the holes.
+/// Also prints the gaps for all keys.
 pub fn describe_verified(out: &Output<impl Write>, location: &Location, summary: &LogSummary) -> Vec<Field> {
     for hole in &summary.holes {
         let (data, times, cause) = (hole.data, hole.times.display(&summary.clock), hole.cause());
-        eprintln!("the log has a hole in its {data} data from {times}, because of {cause}");
+        eprintln!("the log has a gap in its {data} data from {times}, because of {cause}");
     }
     vec![
         ("location", location.to_string().into()),
@@ -155,6 +139,6 @@ pub fn describe_verified(out: &Output<impl Write>, location: &Location, summary:
         ("pairs", summary.totals.pairs.into()),
         ("bytes", bytes(out, summary.totals.bytes)),
         ("stored_bytes", bytes(out, summary.totals.stored_bytes)),
-        ("holes", summary.holes.len().into()),
+        ("gaps", summary.holes.len().into()),
     ]
 }

@@ -91,6 +91,7 @@ fn backup_row(decision: &Decision) -> Vec<Field> {
         Verdict::KeepBroken => ("keep", "broken"),
         Verdict::KeepLink => ("keep", "link"),
         Verdict::KeepForeign => ("keep", "foreign"),
+        Verdict::KeepArchived => ("keep", "archived"),
         Verdict::KeepUnreadable => ("keep", "unreadable"),
         Verdict::KeepTikv => ("keep", "tikv-format"),
     };

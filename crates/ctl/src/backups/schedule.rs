@@ -1,6 +1,6 @@
 //! `backup schedule`: the backups and the standby that `ferrite agent` runs.
 
-mod show;
+pub(super) mod show;
 
 use std::io::Write;
 use std::time::Duration;
@@ -23,12 +23,12 @@ const EXAMPLES: &str = "\
 Examples:
   ferrite ctl backup schedule create nightly --to offsite --every 24h --continuous --keep 14d
   ferrite ctl backup schedule create shop --to offsite --every 1h --keep 2d --keyspace shop
-  ferrite ctl backup schedule windows --keyspace shop
+  ferrite ctl backup list nightly --keyspace shop
 
 The configuration of `ferrite agent` defines names such as `offsite`.
 See docs/operate/schedule-backups.md.";
 
-/// Have `ferrite agent` take, verify and prune backups.
+/// Have `ferrite agent` take, verify, rehearse and prune backups.
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub struct ScheduleArgs {
@@ -41,7 +41,7 @@ enum Action {
     /// List the schedules and their state (the default).
     List,
     Create(CreateArgs),
-    /// Change the interval, the retention or the rate limit of a schedule.
+    /// Change the intervals, the retention or the rate limit of a schedule.
     Set {
         name: String,
         #[command(flatten)]
@@ -80,8 +80,6 @@ enum Action {
     History {
         name: String,
     },
-    /// List the times to which the schedules can restore the cluster, or --keyspace; exit code 1 if there are none.
-    Windows,
     /// List the running agents, with their destinations and sources.
     Agents,
 }
@@ -100,7 +98,7 @@ struct CreateArgs {
     #[arg(long)]
     continuous: bool,
     /// The released spelling of `standby start`.
-    #[arg(long, hide = true, value_name = "NAME", conflicts_with_all = ["to", "every", "full_every", "at", "keep", "rate_limit", "continuous"])]
+    #[arg(long, hide = true, value_name = "NAME", conflicts_with_all = ["to", "every", "full_every", "at", "keep", "rate_limit", "rehearse_every", "continuous"])]
     standby_of: Option<String>,
 }
 
@@ -122,6 +120,9 @@ struct Options {
     /// Bytes per second and store; 0 is unlimited [default: each store's backup.rate-limit].
     #[arg(long, value_name = "SIZE", value_parser = parse_rate)]
     rate_limit: Option<u64>,
+    /// The time between two rehearsals of a sample of the backups [default: 7d].
+    #[arg(long, value_name = "SPAN|never", value_parser = parse_rehearse_every_ms)]
+    rehearse_every: Option<u64>,
 }
 
 pub async fn run(global: &Args, out: &mut Output<impl Write>, args: &ScheduleArgs) -> Result<bool> {
@@ -176,14 +177,13 @@ pub async fn run(global: &Args, out: &mut Output<impl Write>, args: &ScheduleArg
             }
         }
         Action::History { name } => show::history(out, find(name)?)?,
-        Action::Windows => return show::windows(out, &backups, keyspace),
         Action::Agents => show::agents(out, &backups)?,
     }
     Ok(true)
 }
 
 /// Creates the schedule that keeps this cluster a standby of `source`.
-pub async fn create_standby(global: &Args, name: &str, source: &str) -> Result<()> {
+pub async fn create_standby(global: &Args, name: &str, source: &str, may_overwrite: bool) -> Result<()> {
     ensure!(
         global.keyspace.is_none(),
         "agents keep only a whole cluster a standby; omit --keyspace, or use `ferrite ctl standby follow`"
@@ -205,7 +205,7 @@ pub async fn create_standby(global: &Args, name: &str, source: &str) -> Result<(
         );
         link.remove(old).await?;
     }
-    link.start_standby(name, source).await?;
+    link.start_standby(name, source, may_overwrite).await?;
     warn_of_problems(&link, name).await
 }
 
@@ -246,7 +246,11 @@ async fn create(link: &Link, args: &CreateArgs, keyspace_id: Option<u32>) -> Res
 /// Also warns if no agent can run the schedule.
 async fn warn_of_problems(link: &Link, name: &str) -> Result<()> {
     let (backups, now_ms) = link.list().await?;
-    for problem in problems(find(&backups, name, None)?, &backups.agents, now_ms) {
+    let schedule = find(&backups, name, None)?;
+    if schedule.is_dormant() {
+        eprintln!("schedule {name} follows the primary, and runs here after a switchover or a failover");
+    }
+    for problem in problems(schedule, &backups.agents, now_ms) {
         eprintln!("warning: {}; see `ferrite ctl status`", problem.text);
     }
     Ok(())
@@ -275,6 +279,7 @@ impl Options {
             anchor_ms: self.at.or(spec.anchor_ms),
             keep_ms: self.keep.unwrap_or(spec.keep_ms),
             rate_limit: self.rate_limit.or(spec.rate_limit),
+            rehearse_every_ms: self.rehearse_every.or(spec.rehearse_every_ms),
             ..spec
         }
     }
@@ -288,6 +293,10 @@ fn parse_span_ms(text: &str) -> Result<u64> {
 
 fn parse_full_every_ms(text: &str) -> Result<u64> {
     if text == "auto" { Ok(0) } else { parse_span_ms(text) }
+}
+
+fn parse_rehearse_every_ms(text: &str) -> Result<u64> {
+    if text == "never" { Ok(0) } else { parse_span_ms(text) }
 }
 
 fn parse_keep_ms(text: &str) -> Result<u64> {

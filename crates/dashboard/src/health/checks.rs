@@ -199,6 +199,8 @@ fn check_quotas(cluster: &Cluster, found: &mut Vec<Finding>) {
     } else if etcd_free < ORDINARY_BYTES_MAX / 10 {
         found.push(Finding::new(EtcdAlmostFull));
     }
+    let removed = cluster.topology.removed_keyspaces.iter();
+    found.extend(removed.map(|clause| Finding::with_detail(KeyspaceRemoved, clause.clone())));
     let full = &cluster.topology.full_keyspaces;
     if !full.is_empty() {
         let names = full[..full.len().min(NAMES_MAX)].join(", ");

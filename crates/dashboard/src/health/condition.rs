@@ -143,27 +143,17 @@ conditions! {
         "Add a new CA to the CA file of every node and client, and then issue new certificates with it.";
     NodeUnencrypted: "node_unencrypted", Warning, Node, "Writes plain text, while other nodes encrypt",
         "Give it a master key in `[security.encryption]`, and restart it. See `ferrite ctl security encryption`.";
-    BackupFailed: "backup_failed", Warning, Cluster, "A backup has failed",
-        "Fix the cause. See `ferrite ctl job`.";
-    BackupOverdue: "backup_overdue", Warning, Cluster, "A scheduled backup is overdue",
-        "Start an agent, or fix its failures. If the agents are busy, add one or raise --every. See `ferrite ctl backup schedule`.";
+    RecoveryPointOld: "recovery_point_old", Warning, Cluster, "The recovery point is too old, or is not advancing",
+        "Fix the cause. See `ferrite ctl job` and `ferrite ctl backup schedule`.";
+    RehearsalFailed: "rehearsal_failed", Warning, Cluster, "The rehearsal of a backup has failed",
+        "Fix the cause, and take a new backup if one is damaged. See `ferrite ctl backup schedule`.";
     ClusterMoved: "cluster_moved", Warning, Cluster, "Schedules are paused after a start from a copy or at new addresses",
         "If this cluster replaces the original, run `ferrite ctl backup schedule resume --moved`. In a copy, \
          remove the schedules.";
-    AgentMissing: "agent_missing", Warning, Cluster, "No agent can run a backup schedule",
-        "Start `ferrite agent` with that name in its configuration. See `ferrite ctl backup schedule agents`.";
-    AgentsDisagree: "agents_disagree", Warning, Cluster, "An agent has another location or key for a destination",
-        "Correct that agent's configuration, and restart it. To change the location or the key, replace the schedule.";
-    AgentsIdle: "agents_idle", Warning, Cluster, "Agents are running, but there is no backup schedule",
-        "Run `ferrite ctl backup schedule create`, or stop the agents. A restored cluster and a rebuilt PD have no schedules.";
     ClusterFenced: "cluster_fenced", Warning, Cluster, "The cluster is fenced after a switchover",
         "Make it a standby of the new primary, or shut it down.";
     JobUnfinished: "job_unfinished", Warning, Cluster, "A job is unfinished",
         "Repeat its command, or run `ferrite ctl job remove`. See `ferrite ctl job`.";
-    JobRetrying: "job_retrying", Warning, Cluster, "A continuous backup or a standby is retrying",
-        "Fix the cause. Its command is still running, and continues by itself. See `ferrite ctl job`.";
-    JobLagging: "job_lagging", Warning, Cluster, "A continuous backup or a standby is behind",
-        "Read the output of its command. See `ferrite ctl job`.";
 
     CorruptionRepaired: "corruption_repaired", Notice, Node, "Corruption was repaired",
         "Check the disk, and replace it if this repeats.";
@@ -180,6 +170,8 @@ conditions! {
         "Add two more to tolerate a failure.";
     ZonesNotSpread: "zone_dependency", Notice, Cluster, "The cluster would not survive the loss of a zone",
         "Put stores and PD members in three zones, and run `ferrite ctl placement scheduler location-labels zone,host`.";
+    KeyspaceRemoved: "keyspace_removed", Notice, Cluster, "A removed keyspace still has its data",
+        "To get it back, run `ferrite ctl keyspace undelete`. To free its space now, remove it again with --erase-now.";
     KeysFenced: "keys_fenced", Notice, Cluster, "Some keys are fenced after a switchover",
         "Point their applications at the new primary.";
     Standby: "standby", Notice, Cluster, "The cluster or some of its keys are a standby",

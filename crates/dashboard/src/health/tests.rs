@@ -180,6 +180,7 @@ fn health_with(condition: Condition) -> Health {
         SingleReplica => c.topology.has_single_replica = true,
         EtcdAlmostFull => c.topology.etcd_bytes = pd::etcd::ORDINARY_BYTES_MAX - (1 << 20),
         KeyspaceFull => c.topology.full_keyspaces.push("shop".into()),
+        KeyspaceRemoved => c.topology.removed_keyspaces.push("shop holds 1MiB".into()),
         DiskLow => c.topology.stores[0].disk_used = 41,
         WriteStall => report(c).rates.stall_seconds = 0.5,
         GcStalled => hold_gc(c, 90),
@@ -187,18 +188,17 @@ fn health_with(condition: Condition) -> Health {
         CertificateExpiring => report(c).gauges.certificate_expiry = Some(2000),
         CaExpiring => report(c).gauges.ca_expiry = Some(2000),
         NodeUnencrypted => (1..=3).for_each(|id| set_data_key(c, id, (id > 1).then_some("key"))),
-        BackupFailed | BackupOverdue | ClusterMoved | AgentMissing | AgentsDisagree | AgentsIdle => {
+        RehearsalFailed | ClusterMoved => {
             c.topology.jobs = serde_json::from_value(serde_json::json!({ "backups": [{ "code": condition.code() }] })).unwrap();
         }
         SwitchoverUnfinished | ClusterFenced | KeysFenced | Standby => {
             c.topology.jobs = serde_json::from_value(serde_json::json!({ "roles": [{ "code": condition.code() }] })).unwrap();
         }
         JobUnfinished => add_job(c, "unfinished", "restore"),
-        JobRetrying => {
+        RecoveryPointOld => {
             let jobs = serde_json::json!({ "running": [{ "id": "1", "kind": "standby", "retrying": "no route" }] });
             c.topology.jobs = serde_json::from_value(jobs).unwrap();
         }
-        JobLagging => add_job(c, "unfinished", "continuous-backup"),
         CorruptionRepaired => report(c).gauges.corrupt_blocks = 1,
         LagGrowing => drop(state(c).lags.insert(2, lag(3 << 20))),
         StoreCatchingUp => drop(state(c).lags.insert(2, lag(1 << 20))),

@@ -36,7 +36,7 @@ pub struct CreateArgs {
     /// Give a host another name or IP address. It keeps its data, its zone and its PD member.
     #[arg(long = "rename", value_name = "OLD=NEW", value_parser = parse_rename)]
     renames: Vec<(String, String)>,
-    /// The directory of the cluster of which this one is a standby. Both get the same CA, and new bundles.
+    /// The directory of the cluster of which this one is a standby. Both get the same CA, backup key and destination, and new bundles.
     #[arg(long, value_name = "DIR")]
     standby_of: Option<PathBuf>,
     /// Directory for the bundles, the keys and the CA.
@@ -107,7 +107,15 @@ pub fn run(args: &CreateArgs) -> Result<()> {
             profile.display()
         );
     }
-    if args.backup_to.is_some() {
+    if let Some(primary) = &primary
+        && plan.backup_to.is_some()
+        && plan.backup_to == primary.plan.backup_to
+        && primary.has_other_backup_key(&dir)?
+    {
+        eprintln!("Warning: the primary's schedules cannot continue here with another backup.key; see docs/operate/standby.md.");
+    }
+    // A standby inherits its schedules.
+    if args.backup_to.is_some() && primary.is_none() {
         eprintln!("Then schedule backups:");
         eprintln!("  ferrite ctl backup schedule create nightly --to backups --every 24h --continuous --keep 14d");
     }

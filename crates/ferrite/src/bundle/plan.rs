@@ -68,6 +68,14 @@ pub struct Source {
     pub agents: Vec<String>,
 }
 
+impl Source {
+    /// Returns true if this is the cluster of `plan`, at its present or its former hosts.
+    pub fn is_of(&self, plan: &Plan) -> bool {
+        let mut hosts = plan.hosts.iter().chain(&plan.known_hosts);
+        hosts.any(|host| self.pd_addr.contains(&address(host, PD_PORT)))
+    }
+}
+
 impl Plan {
     /// Starts the plan of a new cluster.
     pub fn new(api_version: ApiVersion, require_grants: bool) -> Plan {

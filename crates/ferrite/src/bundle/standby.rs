@@ -1,4 +1,4 @@
-//! `bundle create --standby-of`: lets a cluster's agents read another cluster, its primary.
+//! `bundle create --standby-of`: lets the agents of two clusters read each other, so that either can be the standby.
 //!
 //! Both have one CA, so that a tenant's certificate works in either. Each agent uses its node's certificate, which the primary
 //! lists as an admin. So the hosts share no private key, and the access of one can be revoked alone.
@@ -9,11 +9,12 @@ use std::path::Path;
 use anyhow::{Context, Result, ensure};
 use issuer::private_file;
 
-use super::CA;
 use super::directory::{CERTIFICATES, Directory};
 use super::plan::{PD_PORT, Plan, Source};
+use super::{CA, KEYS};
 
 const CA_KEY: &str = "ca.key";
+const BACKUP_KEY: &str = KEYS[1];
 
 pub struct Primary {
     dir: Directory,
@@ -41,16 +42,37 @@ impl Primary {
                 "the primary has a host or a client named {host}; use the host's full name or its IP address"
             );
         }
+        for host in &self.plan.hosts {
+            ensure!(
+                !dir.has_tenant(host),
+                "the standby has a client named {host}, which would get the rights of the primary's node; revoke it, and delete its profile"
+            );
+        }
         self.plan.standby_hosts.retain(|host| !standby.known_hosts.contains(host));
         self.plan.standby_hosts.extend(standby.hosts.clone());
         standby.primary = Some(Source {
             pd_addr: self.plan.members(PD_PORT),
             agents: standby.hosts.clone(),
         });
+        // A primary with several standbys, or with a source of its own, keeps the one that it has.
+        if self.plan.primary.as_ref().is_none_or(|source| source.is_of(standby)) {
+            standby.standby_hosts.retain(|host| !self.plan.known_hosts.contains(host));
+            standby.standby_hosts.extend(self.plan.hosts.clone());
+            self.plan.primary = Some(Source {
+                pd_addr: standby.members(PD_PORT),
+                agents: self.plan.hosts.clone(),
+            });
+        }
+        standby.backup_to = standby.backup_to.take().or(self.plan.backup_to.clone());
         Ok(())
     }
 
-    /// Gives a new cluster the primary's CA. Any other must already have it.
+    /// Returns true if the schedules of the primary cannot continue in the same place after a switchover.
+    pub fn has_other_backup_key(&self, dir: &Directory) -> Result<bool> {
+        Ok(private_file::read(&self.dir.join(BACKUP_KEY))? != private_file::read(&dir.join(BACKUP_KEY))?)
+    }
+
+    /// Gives a new cluster the primary's CA and backup key. Any other must already have the CA.
     pub fn share_authority(&self, dir: &Directory, is_new: bool) -> Result<()> {
         let (from, to) = (self.dir.join(CERTIFICATES), dir.join(CERTIFICATES));
         if is_new && !to.join(CA_KEY).exists() {
@@ -58,6 +80,9 @@ impl Primary {
             for name in [CA, CA_KEY] {
                 private_file::write(&to.join(name), &private_file::read(&from.join(name))?)?;
             }
+        }
+        if is_new && !dir.join(BACKUP_KEY).exists() {
+            private_file::write(&dir.join(BACKUP_KEY), &private_file::read(&self.dir.join(BACKUP_KEY))?)?;
         }
         ensure!(
             private_file::read(&from.join(CA_KEY))? == private_file::read(&to.join(CA_KEY))?,

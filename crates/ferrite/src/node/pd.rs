@@ -169,6 +169,7 @@ impl PdNode {
         tasks.push(offload::spawn(collector.run()));
         tasks.push(tokio::spawn(encrypted.maintain(status.clone())));
         tasks.push(tokio::spawn(pd_server::jobs::watch(handle.clone())));
+        tasks.push(tokio::spawn(pd_server::tenants::erase_removed(handle.clone())));
         // A member at a new address may have the wrong configuration, which its store must not register.
         let may_be_cut_off = config.server.role.has_store() && plan.is_none();
         let mut is_cut_off = false;

@@ -1,24 +1,39 @@
 //! An operator's changes to the schedules.
 
 use proto::ferrite_agent::edit::Kind;
-use proto::ferrite_agent::{Backups, Edit, Outcome, Schedule, Spec, Task, TaskKind};
+use proto::ferrite_agent::{Backups, Edit, Schedule, Spec, Task, TaskKind};
 
-use super::{SCHEDULES_MAX, check_name, invalid, runs, unsupported};
+use super::{SCHEDULES_MAX, check_name, invalid, runs, succession, unsupported};
 use crate::Error;
 
 const SPAN_MS_MIN: u64 = 1000;
 const SPAN_MS_MAX: u64 = 36_500 * 24 * 3600 * 1000;
 
 pub fn check(edit: &Edit) -> Result<(), Error> {
-    check_name("the schedule", &edit.schedule)?;
-    let Some(Kind::Create(spec) | Kind::Replace(spec)) = &edit.kind else {
-        return Ok(());
-    };
+    match &edit.kind {
+        Some(Kind::Inherit(inheritance)) => inheritance.schedules.iter().try_for_each(succession::check),
+        Some(Kind::TakeOver(_)) => Ok(()),
+        Some(Kind::Create(spec) | Kind::Replace(spec)) => check_spec(&edit.schedule, spec),
+        _ => check_name("the schedule", &edit.schedule),
+    }
+}
+
+/// Returns true if the edit needs [`FOLLOWING_SCHEDULES`](base::level::gates::FOLLOWING_SCHEDULES).
+pub fn is_gated(edit: &Edit) -> bool {
+    match &edit.kind {
+        Some(Kind::Create(spec) | Kind::Replace(spec)) => spec.rehearse_every_ms.is_some() || spec.may_overwrite,
+        kind => matches!(kind, Some(Kind::Inherit(_) | Kind::TakeOver(_))),
+    }
+}
+
+pub fn check_spec(name: &str, spec: &Spec) -> Result<(), Error> {
+    check_name("the schedule", name)?;
     check_name("the destination or the source", &spec.place)?;
     let is_span = |ms| (SPAN_MS_MIN..=SPAN_MS_MAX).contains(&ms);
     let standby = Spec {
         place: spec.place.clone(),
         is_standby: true,
+        may_overwrite: spec.may_overwrite,
         ..Spec::default()
     };
     match spec {
@@ -32,6 +47,7 @@ pub fn check(edit: &Edit) -> Result<(), Error> {
             Spec::CHAIN_LEN_LIMIT
         ))),
         _ if spec.keep_ms != 0 && !is_span(spec.keep_ms) => Err(invalid("--keep must be from 1s to 36500d")),
+        _ if !spec.rehearsal_interval_ms().is_none_or(is_span) => Err(invalid("--rehearse-every must be from 1s to 36500d")),
         _ => Ok(()),
     }
 }
@@ -40,14 +56,21 @@ pub fn apply(backups: &mut Backups, edit: &Edit, now_ms: u64) -> Result<(), Erro
     let name = &edit.schedule;
     let found = backups.schedules.iter_mut().find(|schedule| schedule.name == *name);
     match (edit.kind.as_ref().ok_or_else(unsupported)?, found) {
+        (Kind::Inherit(inheritance), _) => succession::inherit(backups, &inheritance.schedules, now_ms),
+        (Kind::TakeOver(handover), _) => succession::take_over(backups, *handover, now_ms),
         (Kind::Create(spec), None) => create(backups, name, spec, now_ms)?,
         (Kind::Create(spec), Some(schedule)) if schedule.spec() == spec => {}
+        (Kind::Remove(_), _) => backups.schedules.retain(|schedule| schedule.name != *name),
+        (_, Some(schedule)) if schedule.is_dormant() => {
+            return Err(invalid(format!(
+                "schedule {name} follows the primary, and runs here after a switchover or a failover: change it in the primary"
+            )));
+        }
         (Kind::Create(_), Some(_)) => {
             return Err(invalid(format!(
                 "schedule {name} exists with other options: change it with `ferrite ctl backup schedule set`"
             )));
         }
-        (Kind::Remove(_), _) => backups.schedules.retain(|schedule| schedule.name != *name),
         (_, None) => return Err(invalid(format!("there is no schedule {name}"))),
         (Kind::Replace(spec), Some(schedule)) => replace(schedule, spec)?,
         (Kind::SetPaused(is_paused), Some(schedule)) => set_paused(schedule, *is_paused, now_ms),
@@ -73,11 +96,11 @@ pub fn apply(backups: &mut Backups, edit: &Edit, now_ms: u64) -> Result<(), Erro
 pub fn set_paused(schedule: &mut Schedule, is_paused: bool, now_ms: u64) {
     (schedule.is_paused, schedule.is_moved) = (is_paused, false);
     if is_paused {
-        (0..schedule.tasks.len()).for_each(|task| runs::end(schedule, task, Outcome::Stopped, "", now_ms));
+        runs::stop_all(schedule, now_ms);
     }
 }
 
-fn create(backups: &mut Backups, name: &str, spec: &Spec, now_ms: u64) -> Result<(), Error> {
+pub fn create(backups: &mut Backups, name: &str, spec: &Spec, now_ms: u64) -> Result<(), Error> {
     if backups.schedules.len() >= SCHEDULES_MAX {
         return Err(invalid(format!(
             "the limit of {SCHEDULES_MAX} schedules is reached: remove one"
@@ -113,8 +136,12 @@ fn create(backups: &mut Backups, name: &str, spec: &Spec, now_ms: u64) -> Result
     Ok(())
 }
 
-fn replace(schedule: &mut Schedule, spec: &Spec) -> Result<(), Error> {
-    let fixed = |spec: &Spec| (spec.place.clone(), spec.keyspace_id, spec.is_standby, spec.is_continuous);
+/// The options that cannot change.
+pub fn fixed(spec: &Spec) -> (&str, Option<u32>, bool, bool) {
+    (&spec.place, spec.keyspace_id, spec.is_standby, spec.is_continuous)
+}
+
+pub fn replace(schedule: &mut Schedule, spec: &Spec) -> Result<(), Error> {
     if fixed(spec) != fixed(schedule.spec()) {
         return Err(invalid(
             "the destination, the keyspace and the kind of a schedule cannot change: create another one",
@@ -125,6 +152,9 @@ fn replace(schedule: &mut Schedule, spec: &Spec) -> Result<(), Error> {
         for prune in schedule.tasks.iter_mut().filter(|task| task.kind() == TaskKind::Prune) {
             (prune.is_wanted, prune.running, prune.failure) = (false, None, None);
         }
+    }
+    if spec.rehearsal_interval_ms().is_none() {
+        schedule.tasks.retain(|task| task.kind() != TaskKind::Rehearsal);
     }
     schedule.spec = Some(spec.clone());
     Ok(())

@@ -15,6 +15,8 @@ pub enum ProblemKind {
     /// The schedule waits for the operator to say whether the cluster has moved or is a copy.
     Moved,
     Failed,
+    /// A run waits for its storage.
+    HeldUp,
     Overdue,
     NoAgent,
     /// An agent has another location or key for the destination.
@@ -24,7 +26,7 @@ pub enum ProblemKind {
 #[derive(Clone, Debug, PartialEq)]
 pub struct Problem<'a> {
     pub kind: ProblemKind,
-    /// The task that has failed or is overdue.
+    /// The task that has failed, is held up or is overdue.
     pub task: Option<TaskKind>,
     /// The run that has failed.
     pub run: Option<&'a Run>,
@@ -37,6 +39,7 @@ impl ProblemKind {
         match self {
             ProblemKind::Moved => "moved",
             ProblemKind::Failed => "failed",
+            ProblemKind::HeldUp => "retrying",
             ProblemKind::Overdue => "overdue",
             ProblemKind::NoAgent => "no-agent",
             ProblemKind::AgentDiffers => "agent-differs",
@@ -48,12 +51,17 @@ impl ProblemKind {
 pub fn problems<'a>(schedule: &'a Schedule, agents: &[Agent], now_ms: u64) -> Vec<Problem<'a>> {
     let mut found = Vec::new();
     let mut add = |kind, task, run, text| found.push(Problem { kind, task, run, text });
+    if schedule.is_dormant() {
+        return found;
+    }
     if schedule.is_moved {
         let text = "it is paused, because the cluster has started from a copy or at new addresses".to_owned();
         add(ProblemKind::Moved, None, None, text);
         return found;
     }
-    for run in schedule.tasks.iter().rev().filter_map(|task| task.failure.as_ref()) {
+    let mut failures = Vec::from_iter(schedule.tasks.iter().rev().filter_map(|task| task.failure.as_ref()));
+    failures.sort_by_key(|run| run.kind() == TaskKind::Rehearsal);
+    for run in failures {
         let extent = if run.outcome() == Outcome::Succeeded { " in part" } else { "" };
         let text = format!(
             "its {} failed{extent} on agent {}: {}",
@@ -62,6 +70,15 @@ pub fn problems<'a>(schedule: &'a Schedule, agents: &[Agent], now_ms: u64) -> Ve
             run.error
         );
         add(ProblemKind::Failed, Some(run.kind()), Some(run), text);
+    }
+    for run in schedule.runs().filter(|run| !run.error.is_empty()) {
+        let text = format!(
+            "its {} is waiting on agent {}: {}",
+            run.kind().name(),
+            run.agent_name,
+            run.error
+        );
+        add(ProblemKind::HeldUp, Some(run.kind()), None, text);
     }
     for task in schedule.tasks.iter().rev().filter(|task| is_overdue(schedule, task, now_ms)) {
         let detail = match task.kind() {
@@ -102,7 +119,7 @@ pub fn age_ms_max(schedule: &Schedule) -> Option<u64> {
     let is_backup = |run: &&Run| run.kind() == TaskKind::Backup && run.outcome() == Outcome::Succeeded;
     let latest = schedule.history.iter().rfind(is_backup);
     let duration_ms = latest.map_or(0, |run| run.ended_ms.saturating_sub(run.started_ms));
-    (schedule.backup_snapshot_ms > 0).then(|| every_ms + duration_ms + every_ms.min(RETRY_MS_MAX))
+    (schedule.backup_snapshot_ms > 0 && !schedule.is_dormant()).then(|| every_ms + duration_ms + every_ms.min(RETRY_MS_MAX))
 }
 
 fn is_overdue(schedule: &Schedule, task: &Task, now_ms: u64) -> bool {
@@ -110,7 +127,7 @@ fn is_overdue(schedule: &Schedule, task: &Task, now_ms: u64) -> bool {
     match task.kind() {
         TaskKind::Backup if task.running.is_some() && task.failure.is_none() => now_ms > due_ms(schedule, now_ms) + every_ms,
         TaskKind::Backup => now_ms > due_ms(schedule, now_ms) + every_ms.min(START_MS_MAX),
-        TaskKind::Prune | TaskKind::Helper => false,
+        TaskKind::Prune | TaskKind::Helper | TaskKind::Rehearsal => false,
         TaskKind::Log | TaskKind::Standby => {
             let since_ms = task.last.as_ref().map_or(schedule.created_ms, |run| run.ended_ms);
             task.running.is_none() && now_ms > since_ms + FOLLOWER_START_MS_MAX

@@ -11,6 +11,10 @@ const BACKOFF_MS_MAX: u64 = 30 * 60_000;
 const FOLLOWER_BACKOFF_MS_MAX: u64 = 60_000;
 /// A follower that fails after this long is not in a crash loop.
 const STABLE_MS: u64 = 10 * 60_000;
+/// The first rehearsal leaves the first backups to themselves for this long.
+const FIRST_REHEARSAL_MS: u64 = 3600 * 1000;
+/// A rehearsal is expensive, and its failure endangers nothing new.
+const REHEARSAL_BACKOFF_MS_MAX: u64 = 6 * 3600 * 1000;
 
 /// Returns when the next backup is due, or was. One backup makes up for any number of missed ones.
 pub fn due_ms(schedule: &Schedule, now_ms: u64) -> u64 {
@@ -44,10 +48,10 @@ pub fn next_claim(backups: &Backups, agent: &Agent, now_ms: u64) -> Option<(usiz
             .filter(|run| run.agent_id == agent.id)
     };
     let has_room = |kind: TaskKind| {
-        let max = if kind.is_follower() {
-            agent.max_followers
-        } else {
-            agent.max_jobs
+        let max = match kind {
+            TaskKind::Rehearsal => agent.runs_rehearsals.into(),
+            _ if kind.is_follower() => agent.max_followers,
+            _ => agent.max_jobs,
         };
         own().filter(|run| are_alike(run.kind(), kind)).count() < max as usize
     };
@@ -64,9 +68,19 @@ pub fn next_claim(backups: &Backups, agent: &Agent, now_ms: u64) -> Option<(usiz
             };
             is_ready && has_room(task.kind())
         };
-        Some((index, schedule.tasks.iter().position(can_start)?))
+        // A schedule gets this task with its first rehearsal.
+        let has_rehearsal = schedule.tasks.iter().any(|task| task.kind() == TaskKind::Rehearsal);
+        let added = (!has_rehearsal).then(rehearsal_task);
+        Some((index, schedule.tasks.iter().chain(&added).position(can_start)?))
     });
-    candidates.min_by_key(|&(schedule, task)| backups.schedules[schedule].tasks[task].last.as_ref().map(|run| run.id))
+    candidates.min_by_key(|&(schedule, task)| Some(backups.schedules[schedule].tasks.get(task)?.last.as_ref()?.id))
+}
+
+fn rehearsal_task() -> Task {
+    Task {
+        kind: TaskKind::Rehearsal.into(),
+        ..Task::default()
+    }
 }
 
 pub fn claim(backups: &mut Backups, agent: &Agent, now_ms: u64) {
@@ -75,6 +89,7 @@ pub fn claim(backups: &mut Backups, agent: &Agent, now_ms: u64) {
         backups.last_run_id = now_ms.max(backups.last_run_id + 1);
         let schedule = &mut backups.schedules[schedule];
         schedule.place = agent.place_of(schedule).cloned();
+        schedule.tasks.extend((task == schedule.tasks.len()).then(rehearsal_task));
         let task = &mut schedule.tasks[task];
         task.is_wanted = false;
         task.running = Some(Run {
@@ -111,7 +126,12 @@ pub fn on_report(backups: &mut Backups, report: &Report, now_ms: u64) {
     if let Some(count) = helpers::requested(schedule, &schedule.tasks[index], report) {
         helpers::resize(schedule, count);
     }
+    if report.outcome() == Outcome::Succeeded && report.rehearsal.is_some() {
+        schedule.rehearsal.clone_from(&report.rehearsal);
+        schedule.rehearsal.get_or_insert_default().ended_ms = now_ms;
+    }
     let task = &mut schedule.tasks[index];
+    task.running.iter_mut().for_each(|run| run.error.clone_from(&report.error));
     if report.is_settled && task.kind().is_follower() {
         task.failure = None;
     }
@@ -131,6 +151,10 @@ pub fn on_report(backups: &mut Backups, report: &Report, now_ms: u64) {
             window.from_ms = window.from_ms.max(pruned_ms + 1);
         }
     }
+}
+
+pub fn stop_all(schedule: &mut Schedule, now_ms: u64) {
+    (0..schedule.tasks.len()).for_each(|task| end(schedule, task, Outcome::Stopped, "", now_ms));
 }
 
 /// Ends the task's run, if it has one.
@@ -183,16 +207,32 @@ fn horizon_ms(schedule: &Schedule, windows: &[Window]) -> u64 {
     newer_ms.saturating_sub(left_ms)
 }
 
-/// Backups and prunes share their limits. Helpers have their own, so that they keep no log or standby from starting.
-fn are_alike(a: TaskKind, b: TaskKind) -> bool {
-    a.is_follower() == b.is_follower() && (a == TaskKind::Helper) == (b == TaskKind::Helper)
+/// Backups and prunes share their limits. Helpers and rehearsals have their own, so that they keep no other task from starting.
+pub fn are_alike(a: TaskKind, b: TaskKind) -> bool {
+    use TaskKind::{Backup, Log, Prune, Standby};
+    a == b || matches!((a, b), (Backup | Prune, Backup | Prune) | (Log | Standby, Log | Standby))
+}
+
+fn is_rehearsal_due(schedule: &Schedule, now_ms: u64) -> bool {
+    let Some(every_ms) = schedule.spec().rehearsal_interval_ms() else {
+        return false;
+    };
+    let (since_ms, pause_ms) = match &schedule.rehearsal {
+        Some(last) => (last.ended_ms, every_ms),
+        None => (schedule.created_ms, every_ms.min(FIRST_REHEARSAL_MS)),
+    };
+    schedule.backup_started_ms > 0 && now_ms.abs_diff(since_ms) >= pause_ms
 }
 
 fn is_due(schedule: &Schedule, task: &Task, now_ms: u64) -> bool {
     let is_follower = task.kind().is_follower();
     let is_busy = schedule.runs().any(|run| are_alike(run.kind(), task.kind()));
-    let is_time = task.kind() == TaskKind::Backup && due_ms(schedule, now_ms) <= now_ms;
-    !schedule.is_paused && !is_busy && (is_follower || is_time || task.is_wanted)
+    let is_time = match task.kind() {
+        TaskKind::Backup => due_ms(schedule, now_ms) <= now_ms,
+        TaskKind::Rehearsal => is_rehearsal_due(schedule, now_ms),
+        _ => false,
+    };
+    !schedule.is_paused && !schedule.is_dormant() && !is_busy && (is_follower || is_time || task.is_wanted)
 }
 
 /// The agent that has failed waits twice as long, so that another one gets the next attempt.
@@ -204,10 +244,10 @@ fn is_backing_off(schedule: &Schedule, task: &Task, agent: &Agent, now_ms: u64) 
     else {
         return false;
     };
-    let max = if task.kind().is_follower() {
-        FOLLOWER_BACKOFF_MS_MAX
-    } else {
-        schedule.spec().every_ms.clamp(BACKOFF_MS_MIN, BACKOFF_MS_MAX)
+    let max = match task.kind() {
+        TaskKind::Rehearsal => REHEARSAL_BACKOFF_MS_MAX,
+        kind if kind.is_follower() => FOLLOWER_BACKOFF_MS_MAX,
+        _ => schedule.spec().every_ms.clamp(BACKOFF_MS_MIN, BACKOFF_MS_MAX),
     };
     let backoff = BACKOFF_MS_MIN.saturating_mul(2u64.saturating_pow(task.failures - 1)).min(max);
     let factor = if last.agent_name == agent.name { 2 } else { 1 };

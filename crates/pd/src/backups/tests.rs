@@ -38,6 +38,8 @@ fn agent(id: u64, key: &str) -> Agent {
         max_jobs: 1,
         max_followers: 2,
         runs_helpers: true,
+        runs_rehearsals: false,
+        config_file: String::new(),
     }
 }
 
@@ -376,4 +378,88 @@ fn helpers_run_on_other_agents_and_their_loss_is_no_failure() {
     let successor = claim(&mut bench, agent(4, ""), TaskKind::Log)[0];
     assert_eq!(request(&mut bench, successor, None), runs[2]);
     assert!(request(&mut bench, successor, Some(0)).is_empty());
+}
+
+#[test]
+fn a_rehearsal_follows_the_first_backup_recurs_weekly_and_holds_up_no_backup() {
+    let (mut bench, old) = (Bench::new(nightly()), agent(1, ""));
+    let new = Agent {
+        runs_rehearsals: true,
+        ..old.clone()
+    };
+    assert_eq!(bench.work(&new), [TaskKind::Backup, TaskKind::Prune]);
+    bench.now_ms += HOUR;
+    assert_eq!(bench.work(&old), []);
+    let [rehearsal] = &bench.claim(&new)[..] else { panic!() };
+    bench.now_ms += DAY;
+    let runs = bench.claim(&new);
+    assert_eq!(
+        Vec::from_iter(runs.iter().map(Run::kind)),
+        [TaskKind::Backup, TaskKind::Rehearsal]
+    );
+    bench.succeed(&runs[0]);
+    let report = Report {
+        rehearsal: Some(Default::default()),
+        ..Report::new(rehearsal.id, Outcome::Succeeded)
+    };
+    bench.change(Kind::Report(report)).unwrap();
+    let first = (1..10).find(|_| {
+        bench.now_ms += DAY;
+        bench.claim(&new).iter().any(|run| run.kind() == TaskKind::Rehearsal)
+    });
+    assert_eq!(first, Some(7));
+}
+
+#[test]
+fn what_holds_up_a_run_is_a_problem_until_its_next_clear_heartbeat() {
+    let mut bench = Bench::new(nightly());
+    let run = bench.claim(&agent(1, "")).remove(0);
+    for (error, expected) in [("503", vec!["retrying"]), ("", vec![])] {
+        let report = Report {
+            error: error.to_owned(),
+            ..Report::new(run.id, Outcome::Running)
+        };
+        bench.change(Kind::Report(report)).unwrap();
+        assert_eq!(bench.problems(), expected);
+    }
+}
+
+#[test]
+fn an_inherited_schedule_waits_for_the_promotion_and_replaces_none_of_the_standby() {
+    use proto::ferrite_agent::{Handover, Inheritance, Succession};
+    let offer = |offered: &[(&str, &str)]| {
+        let schedule = |(name, subdirectory): &(&str, &str)| Schedule {
+            name: name.to_string(),
+            spec: Some(nightly()),
+            succession: Some(Succession {
+                home_cluster_id: 7,
+                subdirectory: subdirectory.to_string(),
+                ..Succession::default()
+            }),
+            ..Schedule::default()
+        };
+        let schedules = offered.iter().map(schedule).collect();
+        Edit::Inherit(Inheritance { schedules })
+    };
+    let dormant = |bench: &Bench| Vec::from_iter(bench.backups.schedules.iter().map(Schedule::is_dormant));
+    let (mut bench, agent) = (Bench::new(nightly()), agent(1, ""));
+    bench
+        .edit("", offer(&[("a", "cluster-8"), ("b", "cluster-8"), ("c", "cluster-8")]))
+        .unwrap();
+    assert_eq!(dormant(&bench), [false, true, true]);
+    assert!(bench.edit("b", Edit::SetPaused(true)).is_err());
+    assert!(bench.edit("", offer(&[("d", "..")])).is_err());
+    assert_eq!(bench.claim(&agent).len(), 1);
+
+    // Schedule a has followed the primary, and returns.
+    bench.edit("", offer(&[("a", ""), ("b", "cluster-8")])).unwrap();
+    bench.now_ms += 3 * DAY;
+    assert_eq!(
+        (dormant(&bench), bench.claim(&agent), bench.problems()),
+        (vec![true; 2], vec![], vec![])
+    );
+    bench.edit("", Edit::TakeOver(Handover::default())).unwrap();
+    assert_eq!(bench.work(&agent).iter().filter(|kind| **kind == TaskKind::Backup).count(), 2);
+    let locations = Vec::from_iter(bench.backups.schedules.iter().filter_map(Schedule::location));
+    assert_eq!(locations, ["/a", "/b/cluster-8"]);
 }

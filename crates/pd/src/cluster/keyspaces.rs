@@ -3,7 +3,8 @@
 //! A client either looks up the id by name or is configured with an id, so data may exist under ids that have no name. A name
 //! gets such an id only on explicit request.
 //!
-//! Its state changes as in TiKV's PD: enabled ⇄ disabled → archived → tombstone. A tombstone keeps its name and id.
+//! Its state changes as in TiKV's PD: enabled ⇄ disabled → archived → tombstone. A tombstone keeps its name and id. A
+//! removed keyspace stays disabled for a [grace period](proto::keyspace) first.
 //!
 //! Invariants: `DEFAULT` always exists, is enabled and has id 0. Names and ids are unique.
 
@@ -11,6 +12,7 @@ use std::collections::BTreeMap;
 
 use proto::ferrite_pd::CreateKeyspace;
 use proto::ferrite_tenant::PatchConfig;
+use proto::keyspace::GRACE;
 use proto::keyspacepb::{KeyspaceMeta, KeyspaceState};
 
 use crate::Error;
@@ -74,8 +76,15 @@ impl Keyspaces {
                 "`{name}` would be mistaken for a keyspace id: a name must not consist only of digits"
             ));
         }
-        match self.find(name).map(KeyspaceMeta::state) {
-            Some(KeyspaceState::Tombstone) => return Err(format!("keyspace `{name}` was deleted: choose another name")),
+        match self.find(name) {
+            Some(known) if known.state() == KeyspaceState::Tombstone => {
+                return Err(format!("keyspace `{name}` was deleted: choose another name"));
+            }
+            Some(known) if known.erase_seconds().is_some() => {
+                return Err(format!(
+                    "keyspace `{name}` was removed: run `ferrite ctl keyspace undelete {name}`, or choose another name"
+                ));
+            }
             Some(_) => return Err(format!("keyspace `{name}` already exists")),
             None => {}
         }
@@ -99,6 +108,9 @@ impl Keyspaces {
         match (keyspace.state(), state) {
             (from, to) if from == to => {}
             (Enabled, Disabled) | (Disabled, Enabled | Archived) | (Archived, Tombstone) => {
+                if state == Enabled {
+                    keyspace.config.remove(GRACE);
+                }
                 keyspace.set_state(state);
                 keyspace.state_changed_at = i64::try_from(now_seconds).unwrap_or_default();
             }
@@ -114,8 +126,27 @@ impl Keyspaces {
         Ok(keyspace.clone())
     }
 
+    /// Starts the grace period of a disabled keyspace, or changes its length. Returns the keyspace.
+    pub fn remove(&mut self, id: u32, grace_seconds: u64, now_seconds: u64) -> Result<KeyspaceMeta, Error> {
+        let keyspace = self.get(id)?;
+        if keyspace.state() != KeyspaceState::Disabled {
+            let reason = format!(
+                "keyspace `{}` is {}: only a disabled one can be removed",
+                keyspace.name,
+                keyspace.state_name()
+            );
+            return Err(Error::Invalid { reason });
+        }
+        let patch = PatchConfig {
+            keyspace: id,
+            puts: [(GRACE.to_owned(), grace_seconds.to_string())].into(),
+            deletes: Vec::new(),
+        };
+        self.patch_config(&patch, now_seconds)
+    }
+
     /// Changes the configuration of a keyspace, and returns it.
-    pub fn patch_config(&mut self, patch: &PatchConfig) -> Result<KeyspaceMeta, Error> {
+    pub fn patch_config(&mut self, patch: &PatchConfig, now_seconds: u64) -> Result<KeyspaceMeta, Error> {
         let keyspace = self.get_mut(patch.keyspace)?;
         let mut config = keyspace.config.clone();
         config.retain(|key, _| !patch.deletes.contains(key));
@@ -128,6 +159,9 @@ impl Keyspaces {
             check_config(&config)
         };
         checked.map_err(|reason| Error::Invalid { reason })?;
+        if config.contains_key(GRACE) && !keyspace.config.contains_key(GRACE) {
+            keyspace.state_changed_at = i64::try_from(now_seconds).unwrap_or_default();
+        }
         keyspace.config = config;
         Ok(keyspace.clone())
     }
@@ -199,7 +233,9 @@ impl Keyspaces {
 }
 
 fn check_config(config: &BTreeMap<String, String>) -> Result<(), String> {
-    let bytes: usize = config.iter().map(|(key, value)| key.len() + value.len()).sum();
+    // A full configuration must not prevent a removal.
+    let counted = config.iter().filter(|(key, value)| *key != GRACE || value.len() > 20);
+    let bytes: usize = counted.map(|(key, value)| key.len() + value.len()).sum();
     if bytes > CONFIG_BYTES_MAX {
         return Err(format!(
             "a configuration of {bytes} bytes exceeds the limit of {CONFIG_BYTES_MAX}"
@@ -247,6 +283,22 @@ mod tests {
         assert_eq!((ids(1026), ids(1027)), (vec![1026, ID_MAX], vec![ID_MAX]));
         assert!(ids(u32::MAX).is_empty());
         assert_eq!(Keyspaces::from_record(keyspaces.to_record(), keyspaces.id_next), keyspaces);
+    }
+
+    #[test]
+    fn a_grace_period_counts_from_the_removal_and_ends_for_good_when_the_keyspace_is_enabled() {
+        let mut keyspaces = Keyspaces::default();
+        let id = keyspaces.create(&named("shop")).unwrap().id;
+        assert!(keyspaces.remove(id, 50, 5).is_err());
+        keyspaces.set_state(id, KeyspaceState::Disabled, 10).unwrap();
+        for now in [100, 120] {
+            assert_eq!(keyspaces.remove(id, 50, now).unwrap().erase_seconds(), Some(150));
+        }
+        let taken = keyspaces.create(&named("shop")).unwrap_err().to_string();
+        assert!(taken.contains("keyspace undelete shop"), "{taken}");
+        for state in [KeyspaceState::Enabled, KeyspaceState::Disabled] {
+            assert_eq!(keyspaces.set_state(id, state, 130).unwrap().erase_seconds(), None);
+        }
     }
 
     #[test]

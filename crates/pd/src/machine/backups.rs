@@ -6,7 +6,8 @@ use proto::ferrite_agent::change::Kind;
 use super::*;
 
 impl<T> Machine<T> {
-    pub(super) fn plan_backups(&mut self, wall: WallTime, change: Kind) -> Result<Step, Error> {
+    pub(super) fn plan_backups(&mut self, wall: WallTime, mut change: Kind) -> Result<Step, Error> {
+        crate::backups::restrict(&mut change, self.state.level)?;
         self.agents.on_request(&change);
         Ok(if crate::backups::plan(&self.state.backups, &change, wall.0)? {
             Step::Propose(command(wall, change))

@@ -34,6 +34,11 @@ impl<T> Machine<T> {
         Ok(match request {
             TenantRequest::Change(kind, ts) => {
                 check_quotas(&kind)?;
+                if matches!(kind, Kind::RemoveKeyspace(_) | Kind::EraseKeyspace(_)) {
+                    level.require(gates::KEYSPACE_GRACE).map_err(|error| Error::Invalid {
+                        reason: error.to_string(),
+                    })?;
+                }
                 Step::Propose(command(kind, ts))
             }
             TenantRequest::Describe => Step::Reply(Reply::Tenants(Box::new(self.describe_tenants()))),
@@ -42,6 +47,20 @@ impl<T> Machine<T> {
                 let full = self.usage.full().filter_map(|id| self.state.keyspaces.get(id).ok());
                 let enabled = full.filter(|keyspace| keyspace.state() == KeyspaceState::Enabled);
                 Step::Reply(Reply::Keyspaces(enabled.take(limit).cloned().collect()))
+            }
+            TenantRequest::Removed => {
+                let all = self.state.keyspaces.tail(0).iter();
+                let keyspaces = Vec::from_iter(all.filter(|keyspace| keyspace.erase_seconds().is_some()).cloned());
+                Step::Reply(Reply::Tenants(Box::new(DescribeResponse {
+                    usage: keyspaces.iter().map(|keyspace| self.usage.total(keyspace.id)).collect(),
+                    keyspaces,
+                    ..DescribeResponse::default()
+                })))
+            }
+            TenantRequest::Erasable => {
+                let all = self.state.keyspaces.tail(0).iter();
+                let erasable = all.filter(|keyspace| self.state.is_erasable(keyspace, wall.0));
+                Step::Reply(Reply::Keyspaces(erasable.cloned().collect()))
             }
             TenantRequest::Sync(report) => {
                 if report.was_enforced && self.state.tenants.enforcement() == Enforcement::Unset {

@@ -48,7 +48,9 @@ impl Roles {
         match change {
             // A standby only adds revocations, so it undoes none.
             Kind::RevokeCertificates(_) => false,
-            Kind::SetState(_) | Kind::PatchConfig(_) | Kind::Adopt(_) => is_whole,
+            Kind::SetState(_) | Kind::PatchConfig(_) | Kind::Adopt(_) | Kind::RemoveKeyspace(_) | Kind::EraseKeyspace(_) => {
+                is_whole
+            }
             _ if entry.state.link.as_ref().is_some_and(|link| link.skips_grants) => false,
             Kind::Enforce(_) => is_whole,
             Kind::Grant(list) | Kind::Revoke(list) => is_whole || list.grants.iter().any(is_governed),

@@ -42,6 +42,8 @@ impl State {
         let ids = match &change.kind {
             Some(Kind::SetState(set)) => BTreeSet::from([set.keyspace]),
             Some(Kind::PatchConfig(patch)) => BTreeSet::from([patch.keyspace]),
+            Some(Kind::RemoveKeyspace(removal)) => BTreeSet::from([removal.keyspace]),
+            Some(Kind::EraseKeyspace(id)) => BTreeSet::from([*id]),
             Some(Kind::Adopt(adoption)) => adoption.keyspaces.iter().map(|keyspace| keyspace.id).collect(),
             _ => BTreeSet::new(),
         };
@@ -83,7 +85,15 @@ impl State {
                 adopted.inspect_err(|_| self.keyspaces = before)?;
             }
             Kind::RevokeCertificates(request) => revoke_certificates(&mut policy, &request.revocations)?,
-            Kind::PatchConfig(patch) => return Ok(Reply::Keyspaces(vec![self.keyspaces.patch_config(patch)?])),
+            Kind::PatchConfig(patch) => {
+                let patched = self.keyspaces.patch_config(patch, change.now_ms / 1000)?;
+                return Ok(Reply::Keyspaces(vec![patched]));
+            }
+            Kind::RemoveKeyspace(removal) => {
+                let now_seconds = change.now_ms / 1000;
+                changed = Some(self.keyspaces.remove(removal.keyspace, removal.grace_seconds, now_seconds)?);
+            }
+            Kind::EraseKeyspace(id) => changed = Some(self.erase(&mut policy, *id, change.now_ms)?),
         }
         self.separate_gc_scopes(&policy);
         policy.has_only_revocations = policy.is_untouched() && matches!(kind, Kind::RevokeCertificates(_));
@@ -256,6 +266,24 @@ impl State {
             self.delete_etcd_prefix(&crate::gc::tidb_key(Some(id), "/"));
         }
         Ok(keyspace)
+    }
+
+    /// Returns true if the cluster has run for the whole grace period of a removed keyspace. Downtime and a jump of the clock do not
+    /// count, because nobody could have undone the removal then.
+    pub(crate) fn is_erasable(&self, keyspace: &KeyspaceMeta, now_ms: u64) -> bool {
+        let since_seconds = u64::try_from(keyspace.state_changed_at).unwrap_or_default();
+        keyspace.erase_seconds().is_some_and(|seconds| {
+            let grace_ms = (seconds - since_seconds).saturating_mul(1000);
+            self.gc.gaps.before(Ts::compose(now_ms, 0), grace_ms).physical_ms() / 1000 > since_seconds
+        })
+    }
+
+    fn erase(&mut self, policy: &mut Policy, id: u32, now_ms: u64) -> Result<KeyspaceMeta, Error> {
+        if !self.is_erasable(self.keyspaces.get(id)?, now_ms) {
+            return Err(invalid(format!("keyspace {id} is not past a grace period")));
+        }
+        self.set_state(policy, id, KeyspaceState::Archived, now_ms / 1000)?;
+        self.set_state(policy, id, KeyspaceState::Tombstone, now_ms / 1000)
     }
 
     fn delete_etcd_prefix(&mut self, prefix: &str) {

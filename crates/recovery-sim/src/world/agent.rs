@@ -57,6 +57,9 @@ fn start(process: Process, journal: Journal) -> Program<()> {
     let sources = (0..CLUSTERS_MAX).map(|source| agent::source_place(&source.to_string()));
     let agent = ferrite_agent::Agent {
         runs_helpers: true,
+        // The operator rehearses with the same code.
+        runs_rehearsals: false,
+        config_file: String::new(),
         id: 0,
         name: format!("agent-{:x}", base::runtime::random() as u32),
         places: sources
@@ -83,6 +86,10 @@ impl Places for Config {
 
     fn source(&self, name: &str) -> agent::Result<Site> {
         Ok(site(name.parse().expect("the name of a source is an index")))
+    }
+
+    fn stage(&self) -> agent::Result<Box<dyn recovery::rehearsal::Stage>> {
+        unreachable!("these agents claim no rehearsal")
     }
 }
 

@@ -11,7 +11,7 @@ use proto::ferrite_backup::{Format, Manifest};
 use recovery::{CreateOptions, Selection, Site};
 
 use super::World;
-use super::directory::location;
+use super::directory::{is_of_successor, location};
 use super::operator::Exit;
 use super::past::Point;
 use crate::guarantee::Guarantee;
@@ -166,7 +166,7 @@ impl World {
             let Some(dir) = self
                 .directories
                 .iter()
-                .position(|directory| path.starts_with(&directory.path))
+                .position(|directory| path.starts_with(&directory.path) && !is_of_successor(&path))
             else {
                 continue;
             };

@@ -28,6 +28,8 @@ pub struct Directory {
     pub has_rival: bool,
     /// The points of the log that its follower has reported as restorable.
     pub promises: Vec<Point>,
+    /// The same for the logs of the clusters that have inherited the directory's schedule.
+    pub of_successors: Vec<Point>,
     /// A restore to a time must return data of a cluster that has all these in its past.
     pub lineage: Vec<Point>,
     /// The latest report of each cluster's follower.
@@ -109,6 +111,13 @@ impl World {
         (0..self.clusters.len()).filter(is_heir).collect()
     }
 
+    /// Returns when another cluster first took the directory's schedule over.
+    pub(super) fn first_handover(&self, dir: usize) -> Option<Ts> {
+        let records = format!("{}/{}/", self.directories[dir].path, backup::handover::DIRECTORY);
+        let parse = |path: &String| path.strip_prefix(&records)?.split('_').next()?.parse().ok().map(Ts);
+        self.bucket.with(|objects| objects.keys().find_map(parse))
+    }
+
     pub(super) fn is_retained(&self, dir: usize, point: Point) -> bool {
         self.clusters[point.cluster].past.time_before(point.ts) >= self.directories[dir].horizon
     }
@@ -124,6 +133,14 @@ impl World {
                 .filter(|job| job.kind() == pd::jobs::Kind::Log)
             {
                 let mut directories = self.directories.iter_mut();
+                if is_of_successor(&job.subject) {
+                    let directory = directories.find(|directory| job.subject.contains(&directory.path));
+                    let promises = &mut directory.expect("every log is in a known directory").of_successors;
+                    let (cluster, ts) = (cluster.index, job.work.recoverable_ts());
+                    let is_new = ts > Ts(0) && !promises.contains(&Point { cluster, ts });
+                    promises.extend(is_new.then_some(Point { cluster, ts }));
+                    continue;
+                }
                 let directory = directories.find(|directory| job.subject.ends_with(&directory.path));
                 let directory = directory.expect("every log is in a known directory");
                 let inherited = cluster.fork.map(|fork| fork.ts).unwrap_or_default();
@@ -199,6 +216,11 @@ impl World {
         }
         Ok(())
     }
+}
+
+/// Returns true for a path of a cluster that has inherited a schedule.
+pub fn is_of_successor(path: &str) -> bool {
+    path.contains("/cluster-")
 }
 
 /// The location of a path in the simulated bucket.

@@ -14,6 +14,7 @@ use proto::tikvpb::tikv_client::TikvClient;
 
 use super::World;
 use super::cluster::{keys, replacement};
+use crate::bucket::Trouble;
 use crate::servers::Servers;
 use crate::step::{Step, ZONES};
 
@@ -99,7 +100,8 @@ impl World {
 
     /// The outage outlasts the step, so that a paused command meets it.
     pub(super) async fn fail_storage(&mut self, step: Step) -> Result<()> {
-        self.bucket.fail_for(UNIT * (2 + step.pick as u32));
+        self.bucket
+            .fail_for(Trouble::ALL[step.pick % Trouble::ALL.len()], UNIT * (2 + step.pick as u32));
         self.wait(UNIT).await
     }
 

@@ -12,6 +12,7 @@ use backup::{ReadOptions, log, ownership};
 
 use super::World;
 use super::backups::Backup;
+use super::directory::location;
 use crate::bucket::is_data_file;
 use crate::guarantee::Guarantee;
 use crate::process::below;
@@ -78,6 +79,43 @@ impl World {
             path,
             is_lost,
         }));
+        Ok(())
+    }
+
+    pub(super) async fn archive_backup(&mut self, step: Step) -> Result<()> {
+        self.observe().await?;
+        let mut backups = self.backups.iter().filter(|it| it.dir == step.dir && self.exists(it));
+        let Some(backup) = (if step.pick < 4 { backups.next() } else { backups.next_back() }) else {
+            return Ok(());
+        };
+        self.bucket.with(|objects| {
+            let files = objects.iter_mut().filter(|(path, _)| has_file(backup, path));
+            files.for_each(|(_, object)| object.is_archived = true);
+        });
+        self.directories[step.dir].on_damaged(None);
+        Ok(())
+    }
+
+    /// The copy must be valid at once. The end of the run restores its latest time.
+    pub(super) async fn copy_backups(&mut self, step: Step) -> Result<()> {
+        self.observe().await?;
+        let (directory, site) = (&self.directories[step.dir], format!("copy-{}", base::runtime::now().0));
+        let (from, to) = (directory.location(), location(&format!("{site}/{}", directory.path)));
+        let has_backup = self.backups.iter().any(|it| it.dir == step.dir && self.exists(it));
+        let (restore, target) = (self.restore_of_copy(step.dir, &site), to.clone());
+        let command = async move |_| Ok(backup::copy::copy(&from, &target, &|_| {}).await?);
+        let exit = self.execute(step.on, command).await?;
+        let directory = &self.directories[step.dir];
+        // A prune may have marked a backup before the copy has held it.
+        let is_undisturbed = directory.must_serve(step.on) && directory.keep.is_none() && directory.horizon.0 == 0;
+        if self.judge(exit, has_backup && is_undisturbed)?.is_some() && !self.directories[step.dir].is_damaged {
+            self.await_storage().await?;
+            for (place, verified) in catalog::verify_all(&to, &ReadOptions::default(), &|_| {}).await? {
+                let is_valid = matches!(verified, catalog::Verified::Unrestorable(_)) || verified.errors().is_empty();
+                ensure!(is_valid, "{place} is invalid: {:?}", verified.errors());
+            }
+            self.copies.push(restore);
+        }
         Ok(())
     }
 
@@ -167,6 +205,10 @@ impl World {
             let Some(BadFile { path, is_lost, .. }) = directory.bad_file.as_ref().filter(|bad| is_data_file(&bad.path)) else {
                 return Ok(());
             };
+            // A backup that was unfinished writes a lost file again, under another name.
+            if *is_lost && is_valid && directory.bad_file.as_ref().is_some_and(|bad| !bad.is_of_backup) {
+                return Ok(());
+            }
             let Some(broken) = backups.iter().find(|backup| has_file(backup, path)) else {
                 return Ok(());
             };

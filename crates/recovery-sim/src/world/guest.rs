@@ -6,8 +6,8 @@ use anyhow::{Context, Result, bail, ensure};
 use client::{Keyspace, TxnOptions};
 use history::timeline::Window;
 use pd::role::Role;
-use proto::ferrite_tenant::SetState;
 use proto::ferrite_tenant::change::Kind;
+use proto::ferrite_tenant::{RemoveKeyspace, SetState};
 use proto::keyspacepb::KeyspaceState::{Archived, Disabled, Enabled, Tombstone};
 use proto::keyspacepb::{KeyspaceMeta, KeyspaceState};
 use recovery::tenants::{self, Tenants};
@@ -22,6 +22,7 @@ use crate::step::Step;
 const ID: u32 = 3;
 /// The name of the keyspace, its only key, and that key's value.
 const NAME: &str = "guest";
+const GRACE_SECONDS: u64 = 3600;
 /// The stores learn of a keyspace's state within this time.
 const POLICY_DELAY: Duration = Duration::from_millis(1200);
 
@@ -61,8 +62,17 @@ impl World {
         self.is_guest_removed = true;
         let now = cluster.now().await?;
         cluster.past.set_guest(None, now);
-        let command = async |site: Site| {
+        let has_grace = step.pick % 2 == 1 && self.is_upgraded();
+        let command = async move |site: Site| {
             let current = state_in(&Tenants::read(&*site.connect().await?).await?);
+            if has_grace && current < Some(Archived) {
+                send_as_admin(&site, set_state(Disabled)).await?;
+                send_as_admin(&site, remove(0)).await?;
+                // This is what PD's leader does at the end of the period, which it measures in whole seconds.
+                base::runtime::sleep(Duration::from_secs(1)).await;
+                send_as_admin(&site, Kind::EraseKeyspace(ID)).await?;
+                return Ok(());
+            }
             for state in [Disabled, Archived, Tombstone]
                 .into_iter()
                 .filter(|state| Some(*state) > current)
@@ -88,6 +98,27 @@ impl World {
         let now = self.clusters[step.on].now().await?;
         self.clusters[step.on].past.timeline.add_break(NAME, Window::up_to(now));
         Ok(())
+    }
+
+    /// The guest keeps its data wherever the command is interrupted, and so do its standbys and backups.
+    pub(super) async fn undelete_guest(&mut self, step: Step) -> Result<()> {
+        if self.clusters[step.on].guest_state().await?.is_none() {
+            self.add_guest(step).await?;
+        }
+        if !self.is_upgraded() || self.is_guest_removed || self.clusters[step.on].guest_state().await?.is_none() {
+            return Ok(());
+        }
+        let command = async |site: Site| {
+            for change in [set_state(Disabled), remove(GRACE_SECONDS), set_state(Enabled)] {
+                send_as_admin(&site, change).await?;
+            }
+            Ok(())
+        };
+        let was_primary = self.clusters[step.on].is_primary();
+        let exit = self.execute(step.on, command).await?;
+        let is_primary = was_primary && self.clusters[step.on].is_primary() && !self.is_guest_removed;
+        self.judge(exit, is_primary && !self.turn.is_interrupted)?;
+        self.wait(POLICY_DELAY).await
     }
 
     /// Returns true if a standby is impossible, because only the target has removed the keyspace.
@@ -139,6 +170,13 @@ impl Cluster {
 
 fn state_in(tenants: &Tenants) -> Option<KeyspaceState> {
     tenants.keyspaces.iter().find(|it| it.id == ID).map(KeyspaceMeta::state)
+}
+
+fn remove(grace_seconds: u64) -> Kind {
+    Kind::RemoveKeyspace(RemoveKeyspace {
+        keyspace: ID,
+        grace_seconds,
+    })
 }
 
 fn set_state(state: KeyspaceState) -> Kind {

@@ -90,6 +90,7 @@ impl World {
             interval: TIMINGS.scheduled_log,
             keep_history: KEEP_HISTORY,
             rate_limit: None,
+            handover: None,
         };
         let (stop, journal) = (Rc::new(Stop::default()), self.journal.clone());
         let shared = stop.clone();

@@ -6,7 +6,7 @@ use std::rc::Rc;
 use anyhow::{Context, Result, ensure};
 use backup::log::{self, Target};
 use backup::summary::Summary;
-use backup::{Error, ReadOptions, ownership};
+use backup::{Error, ownership};
 use base::Ts;
 use client::KeyRange;
 use recovery::{Plan, RestoreOptions, Selection};
@@ -14,7 +14,7 @@ use recovery::{Plan, RestoreOptions, Selection};
 use super::World;
 use super::backups::Backup;
 use super::changes::{Goal, Origin};
-use super::directory::location;
+use super::directory::{is_of_successor, location};
 use super::operator::Turn;
 use super::past::Point;
 use super::trials;
@@ -67,21 +67,12 @@ impl Restore {
             selection.range = KeyRange::prefix(self.zone);
         }
         let mut options = RestoreOptions {
-            from: location(&self.path),
             to_time: self.to_time,
-            allow_gaps: false,
-            read: ReadOptions::default(),
             selection,
             destination: self.is_trial.then(|| trials::destination(shape)),
             replace: true,
-            restart: false,
-            skip_rules: false,
-            force_rules: false,
-            skip_space_check: false,
             allow_empty: true,
-            revive_expired: false,
-            skip_grants: false,
-            allow_stale_grants: false,
+            ..RestoreOptions::new(location(&self.path))
         };
         let announce = |plan: &Plan| drop(announced.replace(Some(plan.summary.clone())));
         loop {
@@ -196,6 +187,14 @@ impl World {
         }
     }
 
+    pub(super) fn restore_of_latest(&self, dir: usize) -> Restore {
+        Restore {
+            path: self.directories[dir].path.clone(),
+            is_copy: false,
+            ..self.restore_of_copy(dir, "")
+        }
+    }
+
     pub(super) async fn restore_copies(&mut self) -> Result<()> {
         for restore in std::mem::take(&mut self.copies) {
             // The model knows only whose data a directory has since its last claim.
@@ -225,6 +224,11 @@ impl World {
         // The name of a removed keyspace cannot return.
         let may_conflict = self.is_guest_removed && keys.is_empty() && !self.is_ending;
         if restore.is_copy || may_conflict || (restore.is_trial && self.shape.has_long_keys) {
+            return false;
+        }
+        // The model promises the later times only of a cluster that has remained the only primary.
+        let is_earlier = |ts: Ts| restore.to_time.is_none() || (restore.to_time == Some(Target::Ts(point.ts)) && point.ts < ts);
+        if !self.first_handover(restore.dir).is_none_or(is_earlier) {
             return false;
         }
         let source = &self.clusters[point.cluster];
@@ -264,7 +268,25 @@ impl World {
         let (ts, directory) = (summary.snapshot_ts, &self.directories[restore.dir]);
         self.journal.note(format_args!("it has chosen {ts} of {}", summary.location));
         let is_reclaimed = directory.claims != restore.claims;
+        let handover = self.first_handover(restore.dir);
+        if is_of_successor(&summary.location) {
+            ensure!(
+                !matches!(restore.to_time, Some(Target::Ts(asked)) if ts > asked),
+                "it has restored a later time than the requested one"
+            );
+            let successors = self.clusters.iter().filter(|it| it.pd().cluster_id() == summary.cluster_id);
+            return Ok(successors.map(|it| Origin::at(it.index, ts)).collect());
+        }
+        if let Some(handover) = handover.filter(|_| restore.is_to_latest() && !restore.is_overridden.get() && !restore.is_copy) {
+            let has_chosen_early = self.turn.is_interrupted || !directory.of_successors.iter().any(|it| it.ts > handover);
+            ensure!(ts > handover || has_chosen_early, "`latest` has ignored the new primary");
+        }
         match (restore.to_time, restore.point) {
+            // Nobody writes between a fence and the next primary.
+            (Some(Target::Ts(_) | Target::Time(_)), Some(point))
+                if handover.is_some() && self.clusters[point.cluster].past.may_be_fenced_at(point.ts) => {}
+            // The operator has gone back to the last time of the old primary.
+            (Some(Target::Latest), _) if handover.is_some() && restore.is_overridden.get() => {}
             (Some(Target::Latest), Some(newest)) => {
                 let checked = (ts >= newest.ts || is_reclaimed).then_some(());
                 let checked =

@@ -25,6 +25,18 @@ impl World {
         if existing.as_ref().is_some_and(|schedule| schedule.is_moved) {
             return self.resume_moved(step).await;
         }
+        if existing.as_ref().is_some_and(Schedule::is_dormant) {
+            self.count("dormant");
+            return Ok(());
+        }
+        if let Some(inherited) = existing
+            .as_ref()
+            .filter(|it| it.succession.as_ref().is_some_and(|it| !it.subdirectory.is_empty()))
+        {
+            return self
+                .await_successor(step, inherited.spec().is_continuous && !inherited.is_paused)
+                .await;
+        }
         self.enter(on, step.dir);
         let spec = existing.and_then(|schedule| schedule.spec).unwrap_or_else(|| Spec {
             place: DESTINATION.to_owned(),
@@ -45,13 +57,16 @@ impl World {
             edit::Kind::SetPaused(false),
             edit::Kind::RunNow(Done {}),
         ] {
-            link.edit(name, edit).await?;
+            match link.edit(name, edit).await {
+                Err(_) if find(&link, name).await?.is_some_and(|it| it.is_dormant()) => return Ok(()),
+                edited => edited?,
+            }
         }
         let agent = self.supervise_agent(on);
         self.turn.aim_at(agent);
         let is_reached = async |world: &mut World| {
             // Another step may have stopped the schedule.
-            world.turn.is_dropped |= find(&link, name).await?.is_none_or(|schedule| schedule.is_paused);
+            world.turn.is_dropped |= find(&link, name).await?.is_none_or(|it| it.is_paused || it.is_dormant());
             world.supervise_agent(on);
             // `schedule run` waits for this.
             let is_awaited =
@@ -77,10 +92,33 @@ impl World {
         self.await_goal(|world| world.must_log(step), is_reached).await.map(drop)
     }
 
+    /// A promoted cluster must continue an inherited log without a command.
+    async fn await_successor(&mut self, step: Step, has_log: bool) -> Result<()> {
+        let (goal, link) = (self.clusters[step.on].now().await?, Link::connect(&site(step.on)).await?);
+        let agent = self.supervise_agent(step.on);
+        self.turn.aim_at(agent);
+        let is_reached = async |world: &mut World| {
+            world.turn.is_dropped |= find(&link, DIRECTORIES[step.dir])
+                .await?
+                .is_none_or(|it| it.is_paused || it.is_dormant());
+            world.supervise_agent(step.on);
+            let mut promises = world.directories[step.dir].of_successors.iter();
+            Ok(!has_log || promises.any(|point| point.cluster == step.on && point.ts >= goal))
+        };
+        let must_succeed = |world: &World| {
+            let has_copies = world.clusters.iter().any(|cluster| cluster.fork.is_some());
+            world.clusters[step.on].is_settled() && !world.directories[step.dir].is_damaged && !has_copies
+        };
+        if self.await_goal(must_succeed, is_reached).await? {
+            self.count("inherited");
+        }
+        Ok(())
+    }
+
     pub(super) async fn stop_schedule(&mut self, step: Step) -> Result<()> {
         if find(&Link::connect(&site(step.on)).await?, DIRECTORIES[step.dir])
             .await?
-            .is_none()
+            .is_none_or(|schedule| schedule.is_dormant())
         {
             return Ok(());
         }

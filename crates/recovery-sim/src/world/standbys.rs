@@ -99,7 +99,10 @@ impl World {
         let Some(pair) = self.pair.filter(Pair::is_following) else {
             return Ok(());
         };
-        if step.pick % 2 == 1 && pair.keys.is_empty() && (!pair.overwrites || pair.phase == Phase::Following) {
+        if step.pick % 2 == 1
+            && pair.keys.is_empty()
+            && (!pair.overwrites || pair.phase == Phase::Following || self.is_upgraded())
+        {
             (self.pair_mut().is_scheduled, self.replication) = (true, None);
         }
         if step.pick % 4 == 3 {
@@ -190,7 +193,10 @@ impl World {
         if pair.is_scheduled {
             if pair.is_following() {
                 let link = Link::connect(&site(pair.target)).await?;
-                link.start_standby("standby", &pair.source.to_string()).await?;
+                // The consent ends with the first copy.
+                let is_new = super::schedules::find(&link, "standby").await?.is_none();
+                let may_overwrite = is_new && pair.overwrites && pair.phase == Phase::Starting;
+                link.start_standby("standby", &pair.source.to_string(), may_overwrite).await?;
             }
             return Ok(self.supervise_agent(pair.target));
         }

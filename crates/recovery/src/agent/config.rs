@@ -7,7 +7,7 @@ use std::time::Duration;
 use backup::Location;
 use base::log::{LogFormat, chain};
 use base::options::SectionDoc;
-use base::{Timings, section};
+use base::{ByteSize, Timings, section};
 use client::{ClientOptions, Profile, TlsOptions};
 use crypto::{KeySource, MasterKey};
 use pd::backups::{NAME_BYTES_MAX, PLACES_MAX, SCHEDULES_MAX, TEXT_BYTES_MAX, check_name};
@@ -17,6 +17,7 @@ use tls::{Identity, Pem};
 
 use super::{Error, Places, destination_place, source_place};
 use crate::Site;
+use crate::rehearsal::{LocalStage, Stage};
 
 /// The timeout of one request, including retries.
 const DEADLINE: Duration = Duration::from_secs(5);
@@ -39,6 +40,10 @@ section! { "agent",
         pub max_jobs: u32 = 2,
         /// The log backups and standbys that this agent runs at once. From 1 to 64.
         pub max_followers: u32 = 8,
+        /// The directory for the throwaway node of a rehearsal. Empty selects `TMPDIR`, or else `/var/tmp`.
+        pub rehearsal_dir: String = String::new(),
+        /// The space that a rehearsal may take there. 0 is half the free space, up to 10GiB.
+        pub rehearsal_disk: ByteSize = ByteSize(0),
         /// The format of the log on standard error: `text` or `json`.
         pub log_format: LogFormat = LogFormat::Text,
     }
@@ -141,6 +146,8 @@ impl Config {
         require(errors.is_empty(), &errors.join("\n"))?;
         Ok(Agent {
             runs_helpers: true,
+            runs_rehearsals: true,
+            config_file: String::new(),
             id: 0,
             name,
             places,
@@ -166,6 +173,14 @@ impl Places for Config {
     fn source(&self, name: &str) -> Result<Site, Error> {
         let found = self.sources.iter().find(|source| source.name == name);
         Ok(found.ok_or_else(|| unknown("source", name))?.site()?)
+    }
+
+    fn stage(&self) -> Result<Box<dyn Stage>, Error> {
+        let directory = Some(&self.agent.rehearsal_dir)
+            .filter(|path| !path.is_empty())
+            .map(Into::into);
+        let disk = Some(self.agent.rehearsal_disk).filter(|size| size.0 > 0);
+        Ok(Box::new(LocalStage::new(directory, disk)?))
     }
 }
 

@@ -5,12 +5,14 @@ use proto::ferrite_agent::Place;
 
 use super::Result;
 use crate::Site;
+use crate::rehearsal::Stage;
 
 /// Resolves names to addresses, credentials and keys, none of which PD may hold.
 pub trait Places {
     /// Returns the directory above those of the schedules, with its encryption key.
     fn destination(&self, name: &str) -> Result<Location>;
     fn source(&self, name: &str) -> Result<Site>;
+    fn stage(&self) -> Result<Box<dyn Stage>>;
 }
 
 /// Describes a destination to PD, as far as it is not secret.

@@ -1,18 +1,21 @@
 //! What each kind of task does. No task overwrites data that only an operator may give up.
 
-use std::cell::Cell;
+use std::cell::{Cell, OnceCell};
 use std::convert::Infallible;
 use std::time::Duration;
 
 use backup::Location;
 use base::{MonoTime, TimeSpan, Ts, WallTime, runtime};
 use pd::jobs::Kind;
-use proto::ferrite_agent::{Assignment, Outcome, Place, Report, Run, Spec, TaskKind};
+use pd::role::{Entry, Role, Roles};
+use proto::ferrite_agent::{Assignment, Outcome, Place, Report, Run, Spec, Succession, TaskKind, edit};
 
 use super::{Error, Notice, Result, Worker, destination_place};
 use crate::crew::Crew;
 use crate::failures::{INCOMPLETE, sanitize};
+use crate::follow::Quiet;
 use crate::follow::divided::{self, Division};
+use crate::rehearsal::{Cursor, Rehearsal};
 use crate::scheduled::{Archive, selection};
 use crate::schedules::Link;
 use crate::{Cluster, Feeds, FollowOptions, Follower, forget, lease, standby, transfer};
@@ -21,6 +24,9 @@ use crate::{Cluster, Feeds, FollowOptions, Follower, forget, lease, standby, tra
 const LOG_HISTORY: Duration = Duration::from_secs(24 * 3600);
 /// A backup or a prune that makes no progress for this long fails, so that it holds back neither GC nor the next backup.
 const STALL_TIMEOUT: Duration = Duration::from_secs(3600);
+/// A run without progress tests its storage this often. The stores would report their trouble only after minutes.
+const PROBE_INTERVAL: Duration = Duration::from_secs(15);
+const PROMOTION_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// A survey lists every file, so the pause after it grows with its duration.
 const SURVEY_PAUSE_FACTOR: u32 = 30;
 const SURVEY_PAUSE_MAX: Duration = Duration::from_secs(1800);
@@ -36,12 +42,17 @@ pub struct Task<'a> {
     pruned: WallTime,
     requested_ms: u64,
     log_verified: Ts,
+    succession: Succession,
+    sample: Cursor,
+    /// The schedule's directory, once it is known.
+    root: OnceCell<Location>,
 }
 
 impl<'a> Task<'a> {
     pub fn new(worker: &'a Worker<'a>, link: &'a Link, assignment: Assignment) -> Task<'a> {
         let crew = Crew::default();
         crew.set_helpers(assignment.helper_ids);
+        let rehearsal = assignment.rehearsal.unwrap_or_default();
         Task {
             worker,
             link,
@@ -53,11 +64,25 @@ impl<'a> Task<'a> {
             pruned: WallTime(assignment.pruned_ms),
             requested_ms: assignment.requested_ms,
             log_verified: Ts(assignment.log_verified_ts),
+            succession: assignment.succession.unwrap_or_default(),
+            sample: Cursor {
+                family: rehearsal.next_family,
+                key: rehearsal.next_key,
+            },
+            root: OnceCell::new(),
         }
     }
 
     pub fn kind(&self) -> TaskKind {
         self.run.kind()
+    }
+
+    /// Returns a heartbeat, with what the run is waiting for.
+    pub fn heartbeat(&self) -> Report {
+        Report {
+            error: sanitize(&self.root.get().and_then(Location::obstacle).unwrap_or_default()),
+            ..Report::new(self.run.id, Outcome::Running)
+        }
     }
 
     /// Returns the report of a run that has not failed. A follower runs until it is stopped, or until a switchover.
@@ -75,34 +100,51 @@ impl<'a> Task<'a> {
             return Box::pin(self.follow_source()).await;
         }
         let (location, cluster) = (self.location()?, self.worker.site.connect().await?);
-        let archive = Archive::open(&cluster, location.clone(), &self.spec).await?;
+        let archive = Archive::open(&cluster, self.root()?, &self.succession.subdirectory, &self.spec).await?;
+        if let Some(promotion) = self.succession.handover {
+            wait_for_promotion(&cluster).await?;
+            Box::pin(archive.announce(promotion)).await?;
+        }
         if kind == TaskKind::Log {
+            let quiet = Quiet::new(cluster.timings().scheduled_log);
             return tokio::select! {
                 biased;
-                never = self.keep_surveying(&archive, &cluster) => match never {},
-                outcome = Box::pin(self.follow_log(&cluster, location)) => outcome,
+                never = self.keep_surveying(&archive, &cluster, &quiet) => match never {},
+                outcome = Box::pin(self.follow_log(&cluster, location, &quiet)) => outcome,
             };
         }
         let progressed = Cell::new(runtime::now());
         let on_progress = |_: backup::Progress| progressed.set(runtime::now());
         let work = async {
-            let mut report = if kind == TaskKind::Backup {
-                self.back_up(&archive, &on_progress).await?
-            } else {
-                self.prune(&archive, &on_progress).await?
+            let mut report = match kind {
+                TaskKind::Backup => self.back_up(&archive, &on_progress).await?,
+                TaskKind::Rehearsal => return Box::pin(self.rehearse(&cluster, &on_progress)).await,
+                _ => self.prune(&archive, &on_progress).await?,
             };
-            report.catalog = Some(archive.survey().await?);
+            // A failure would make PD repeat a backup that is written and verified.
+            match archive.survey().await {
+                Ok(catalog) => report.catalog = Some(catalog),
+                Err(error) => (self.worker.notify)(Notice::NotSurveyed(error)),
+            }
             Ok(report)
         };
         tokio::select! {
             biased;
             error = stall(&progressed) => Err(error),
+            never = Box::pin(keep_probing(&archive, &progressed)) => match never {},
             outcome = Box::pin(work) => outcome,
         }
     }
 
-    /// The schedule's directory.
+    /// The directory of this cluster's backups.
     fn location(&self) -> Result<Location> {
+        Ok(self.root()?.join(&self.succession.subdirectory))
+    }
+
+    fn root(&self) -> Result<Location> {
+        if let Some(root) = self.root.get() {
+            return Ok(root.clone());
+        }
         let name = self.spec.place.clone();
         let destination = self.worker.places.destination(&name)?;
         let place = destination_place(&name, &destination);
@@ -110,7 +152,7 @@ impl<'a> Task<'a> {
             let (old, new) = (self.place.to_string(), place.to_string());
             return Err(Error::PlaceChanged { name, old, new });
         }
-        Ok(destination.join(&self.schedule))
+        Ok(self.root.get_or_init(|| destination.join(&self.schedule)).clone())
     }
 
     async fn back_up(&self, archive: &Archive<'_>, on_progress: backup::Report<'_>) -> Result<Report> {
@@ -145,7 +187,38 @@ impl<'a> Task<'a> {
         Ok(Report::new(self.run.id, Outcome::Succeeded))
     }
 
-    async fn follow_log(&self, cluster: &Cluster, to: Location) -> Result<Report> {
+    async fn rehearse(&self, cluster: &Cluster, on_progress: backup::Report<'_>) -> Result<Report> {
+        let rehearsal = Rehearsal {
+            cluster,
+            stage: &*self.worker.places.stage()?,
+            from: &self.location()?,
+            target: None,
+            selection: &selection(&self.spec),
+            sample: Some(self.sample.clone()),
+            report: on_progress,
+        };
+        let done = rehearsal.run().await?;
+        let warning = done
+            .uncompared
+            .map(|reason| format!("some keys were restored but not compared, because {reason}"));
+        warning.into_iter().map(Notice::Warning).for_each(self.worker.notify);
+        Ok(Report {
+            rehearsal: Some(proto::ferrite_agent::Rehearsal {
+                ended_ms: 0,
+                bytes: done.bytes,
+                pairs: done.pairs,
+                compared_pairs: done.compared_pairs,
+                restore_ms: done.restore_time.as_millis() as u64,
+                total_bytes: done.total_bytes,
+                estimate_ms: done.estimate.as_millis() as u64,
+                next_family: done.next.family,
+                next_key: done.next.key,
+            }),
+            ..Report::new(self.run.id, Outcome::Succeeded)
+        })
+    }
+
+    async fn follow_log(&self, cluster: &Cluster, to: Location, quiet: &Quiet) -> Result<Report> {
         let Worker { site, stop, notify, .. } = *self.worker;
         let follower = Follower {
             cluster,
@@ -157,6 +230,7 @@ impl<'a> Task<'a> {
                 interval: site.timings.scheduled_log,
                 keep_history: LOG_HISTORY,
                 rate_limit: self.spec.rate_limit,
+                handover: self.succession.handover.map(|handover| Ts(handover.ts)),
             },
             stop,
             notify: &|notice| notify(Notice::Log(notice)),
@@ -166,6 +240,7 @@ impl<'a> Task<'a> {
             let division = Division {
                 schedule: &self.schedule,
                 crew: &self.crew,
+                quiet,
             };
             match Box::pin(follower.run_with(Some(&division))).await {
                 Ok(_) => break,
@@ -239,11 +314,18 @@ impl<'a> Task<'a> {
         let follower = standby::Follower {
             source: &self.worker.places.source(&self.spec.place)?,
             target: self.worker.site,
-            options: &standby::FollowOptions::default(),
+            options: &standby::FollowOptions {
+                overwrite: self.spec.may_overwrite,
+                ..standby::FollowOptions::default()
+            },
             stop: self.worker.stop,
             notify: &|notice| self.on_standby_notice(notice),
         };
-        let results = follower.run_divided(&self.crew).await?;
+        let results = tokio::select! {
+            biased;
+            results = follower.run_divided(&self.crew) => results?,
+            never = Box::pin(self.end_consent()), if self.spec.may_overwrite => match never {},
+        };
         if !results.iter().all(|stopped| stopped.is_caught_up) {
             return Err(Error::FollowerEnded);
         }
@@ -251,14 +333,37 @@ impl<'a> Task<'a> {
         Ok(Report::new(self.run.id, Outcome::Stopped))
     }
 
+    /// The consent to overwrite keys ends with the first copy. It must not apply to what the cluster writes after a later promotion.
+    async fn end_consent(&self) -> Infallible {
+        let has_point = |roles: Roles| {
+            let is_copied = |entry: &Entry| entry.role == Role::Standby && entry.state.source_ts > 0;
+            roles.of_cluster() == Role::Standby && roles.entries().iter().all(is_copied)
+        };
+        let spec = Spec {
+            may_overwrite: false,
+            ..self.spec.clone()
+        };
+        while !(lease::roles(&self.link.connections).await.is_ok_and(has_point)
+            && self
+                .link
+                .edit(&self.schedule, edit::Kind::Replace(spec.clone()))
+                .await
+                .is_ok())
+        {
+            runtime::sleep(self.worker.site.timings.job_renewal).await;
+        }
+        std::future::pending().await
+    }
+
     /// Reports what can be restored. PD keeps the previous answer, with its time, while that fails.
-    async fn keep_surveying(&self, archive: &Archive<'_>, cluster: &Cluster) -> Infallible {
+    async fn keep_surveying(&self, archive: &Archive<'_>, cluster: &Cluster, quiet: &Quiet) -> Infallible {
         let pause_min = cluster.timings().scheduled_log;
         let mut pause = pause_min;
         loop {
-            runtime::sleep(pause).await;
-            let (started, mut report) = (runtime::now(), Report::new(self.run.id, Outcome::Running));
+            quiet.pause_listing(pause).await;
+            let started = runtime::now();
             let surveyed = archive.survey().await;
+            let mut report = self.heartbeat();
             let usual = (runtime::now().since(started) * SURVEY_PAUSE_FACTOR).clamp(pause_min, SURVEY_PAUSE_MAX);
             // One slow survey, as during an outage, must not leave PD without news for long.
             pause = usual.min(2 * pause);
@@ -267,6 +372,32 @@ impl<'a> Task<'a> {
                 Err(error) => (self.worker.notify)(Notice::NotSurveyed(error)),
             }
             let _repeated_later = self.link.report(&report).await;
+        }
+    }
+}
+
+/// A schedule is taken over just before the keys open.
+async fn wait_for_promotion(cluster: &Cluster) -> Result<()> {
+    loop {
+        let jobs = lease::list(cluster).await?;
+        let is_ending = jobs
+            .running
+            .iter()
+            .chain(&jobs.unfinished)
+            .any(|job| matches!(job.kind(), Kind::Promotion | Kind::Switchover));
+        if !is_ending || !Roles::of(&jobs).suspends_log(None) {
+            return Ok(());
+        }
+        runtime::sleep(PROMOTION_POLL_INTERVAL).await;
+    }
+}
+
+/// A request that the storage keeps failing becomes the obstacle in the run's heartbeats.
+async fn keep_probing(archive: &Archive<'_>, progressed: &Cell<MonoTime>) -> Infallible {
+    loop {
+        runtime::sleep(PROBE_INTERVAL).await;
+        if runtime::now().since(progressed.get()) >= PROBE_INTERVAL / 2 {
+            let _reported_by_the_run = archive.probe().await;
         }
     }
 }

@@ -11,7 +11,6 @@ use proto::ferrite_agent::{Outcome, Report};
 use super::task::Task;
 use super::{Error, Notice, Places, Result};
 use crate::Site;
-use crate::crew::Crew;
 use crate::follower::Stop;
 use crate::schedules::Link;
 
@@ -42,7 +41,7 @@ impl Worker<'_> {
                 let _lost_either_way = link.report(&Error::Orphaned.report(self.run_id)).await;
                 return Ok(());
             }
-            () = self.heartbeats(&link, &task.crew) => None,
+            () = self.heartbeats(&link, &task) => None,
             outcome = &mut work => Some(outcome),
         };
         if outcome.is_none() && task.kind().is_follower() {
@@ -72,11 +71,11 @@ impl Worker<'_> {
     }
 
     /// Returns when PD no longer has the run.
-    async fn heartbeats(&self, link: &Link, crew: &Crew) {
-        let (started, timings) = (runtime::now(), self.site.timings);
-        let mut report = Report::new(self.run_id, Outcome::Running);
+    async fn heartbeats(&self, link: &Link, task: &Task<'_>) {
+        let (started, timings, crew) = (runtime::now(), self.site.timings, &task.crew);
         loop {
             runtime::sleep(timings.job_renewal).await;
+            let mut report = task.heartbeat();
             // A follower that does not get its lease fails after `job_wait`.
             report.is_settled = runtime::now().since(started) > timings.job_wait + 2 * timings.job_renewal;
             report.helpers = crew.requested();

@@ -142,6 +142,10 @@ impl<'a> Survey<'a> {
         self.history.breaks.iter().any(is_later_break) || self.jobs.succeeded.iter().any(is_later_job)
     }
 
+    pub fn has_break_after(&self, ts: Ts) -> bool {
+        has_break_after(&self.history, ts)
+    }
+
     /// Returns true if a break may have changed what a backup has read at `ts`, although it fails no increment.
     pub fn may_have_changed(&self, ts: Ts) -> bool {
         use Cause::{Destruction, Drop, IndexBackfill, Ingestion, RangeDeletion};
@@ -152,15 +156,15 @@ impl<'a> Survey<'a> {
         })
     }
 
-    /// Sets the snapshot of `header`. Without `reads_points`, that is the present even for the keys of standbys.
-    pub async fn choose(&self, header: &mut Manifest, reads_points: bool) -> Result<()> {
+    /// Sets the snapshot of `header` to `ts`. With `reads_points`, the keys of standbys are read at their recovery points instead.
+    pub async fn choose(&self, header: &mut Manifest, ts: Ts, reads_points: bool) -> Result<()> {
         if reads_points {
             header.standby_points = self.standby_points(&header.spans)?;
             debug_assert!(header.standby_points.iter().all(|point| Ts(point.ts) <= self.now));
         }
         let txn = header.spans.iter().find(|span| span.family() == Family::Txn);
         let of_all_keys = header.standby_points.iter().find(|point| point.span.as_ref() == txn);
-        let ts = of_all_keys.map_or(self.now, |point| Ts(point.ts));
+        let ts = of_all_keys.map_or(ts, |point| Ts(point.ts));
         let clock = self.cluster.clock_map().await?;
         (header.snapshot_ts, header.snapshot_time_ms) = (ts.0, clock.time_of(ts).0);
         header.source_times.clear();
@@ -282,6 +286,10 @@ impl<'a> Survey<'a> {
         }
         Ok(points)
     }
+}
+
+pub fn has_break_after(history: &History, ts: Ts) -> bool {
+    history.breaks.iter().any(|found| found.is_open() || found.times().end > ts)
 }
 
 /// Returns the timestamp at which a backup reads `part`, which [`cut`] has made.

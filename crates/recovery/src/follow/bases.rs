@@ -10,12 +10,14 @@ use backup::log::{self, Log};
 use backup::stored::Entry;
 use backup::{Error, Location, Result, span};
 use base::{Ts, runtime};
-use proto::ferrite_backup::Format;
+use futures::future::LocalBoxFuture;
+use proto::ferrite_backup::{Family, Format};
 
 use super::recorder::Position;
 use super::session::Session;
 use super::{Follower, Notice};
-use crate::{CreateOptions, create};
+use crate::CreateOptions;
+use crate::create::{Earlier, RawHistory, create_at};
 
 /// The base, or a file of the log, may be deleted by mistake. A check lists every file, so its pause grows with its duration.
 const CHECK_PAUSE_MIN: Duration = Duration::from_secs(30);
@@ -39,16 +41,18 @@ impl Session<'_> {
 
     async fn keep_checking_base(&self) -> Error {
         loop {
-            let pause = match self.ensure_base().await {
-                Ok(check_time) => (check_time * CHECK_PAUSE_FACTOR).clamp(CHECK_PAUSE_MIN, CHECK_PAUSE_MAX),
+            match self.ensure_base().await {
+                Ok(check_time) => {
+                    let usual = (check_time * CHECK_PAUSE_FACTOR).clamp(CHECK_PAUSE_MIN, CHECK_PAUSE_MAX);
+                    self.quiet.pause_listing(usual).await;
+                }
                 Err(error) if error.has_expired_credentials() || matches!(error, Error::LogLost { .. }) => return error,
                 Err(error) => {
                     self.set_base_error(Some(&error));
                     (self.follower.notify)(Notice::retrying(&error));
-                    RETRY_PAUSE
+                    runtime::sleep(RETRY_PAUSE).await;
                 }
-            };
-            runtime::sleep(pause).await;
+            }
         }
     }
 
@@ -57,7 +61,8 @@ impl Session<'_> {
         let started = runtime::now();
         let interrupted = self.find_base().await?;
         let check_time = runtime::now().since(started);
-        if self.base_ts.get().is_some() {
+        // A scheduled backup may have been faster, but its snapshot is after the handover.
+        if self.base_ts.get().is_some() && self.base_handover.get().is_none() {
             return Ok(check_time);
         }
         // The base must start after a new segment of each track, since an earlier one may be the file that was lost.
@@ -137,7 +142,19 @@ impl Session<'_> {
             is_log_base: true,
             records_failure: false,
         };
-        Box::pin(create(cluster, &options, report)).await.map(drop)
+        let earlier = self.base_handover.take().map(|ts| Earlier { ts, raw: self });
+        Box::pin(create_at(cluster, &options, earlier, report)).await.map(drop)
+    }
+}
+
+impl RawHistory for Session<'_> {
+    fn is_unchanged(&self, after: Ts, until: Ts) -> LocalBoxFuture<'_, bool> {
+        Box::pin(async move {
+            match self.destination.header.spans.iter().find(|span| span.family() != Family::Txn) {
+                Some(span) => self.follower.feeds.is_unchanged(span, after, until).await,
+                None => false,
+            }
+        })
     }
 }
 

@@ -197,6 +197,14 @@ impl<'a> Destination<'a> {
         Ok((!timeline.has_events()).then(|| timeline.latest().keyspaces.clone()))
     }
 
+    /// Returns true if the log has all changes of the timeline that were read.
+    pub async fn has_stored_tenants(&self) -> bool {
+        let tenants = self.tenants.lock().await;
+        tenants
+            .as_ref()
+            .is_some_and(|followed| followed.stored == followed.timeline.changes())
+    }
+
     async fn load_tenants(&self) -> Result<Followed> {
         let stored = match newest::read(&self.directory, &self.branch.get().prefix(log::TENANTS)).await {
             Err(error) if error.is_bad_backup() => None,

@@ -32,6 +32,8 @@ const RATE_PER_PROCESS: f64 = 50_000.0;
 pub(crate) struct Division<'a> {
     pub schedule: &'a str,
     pub crew: &'a Crew,
+    /// It also slows down the schedule's listings.
+    pub quiet: &'a super::Quiet,
 }
 
 /// Measures the load of one track, and turns its rounds into parts of segments.

@@ -1,14 +1,16 @@
 //! [`Feeds`]: opens the change feeds of a log, and converts their changes to the stored form.
 
 use std::cell::RefCell;
+use std::time::Duration;
 
 use backup::log::changes::Change;
 use backup::remote::Route;
 use backup::{Error, Result, span};
-use base::Ts;
 use base::expiry::Expiry;
+use base::{Ts, runtime};
 use bytes::Bytes;
 use client::{Api, ChangeKind, ClientOptions, KeyRange, Keyspace, RawClient, TxnClient, Watch, WatchOptions};
+use futures::StreamExt;
 use proto::cdcpb::Follower;
 use proto::ferrite_backup::{Family, Span};
 use proto::ferrite_feed::feeds_client::FeedsClient;
@@ -26,6 +28,8 @@ use crate::follower::PROGRESS_INTERVAL;
 const FEED_NAME: &str = "backup follow";
 /// A divided log reads its feeds in rounds, and the changes of the next round wait in this buffer.
 const ROUND_BUFFER_BYTES: usize = 256 << 20;
+/// For reading the changes of the last seconds.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Clients that see keys with their keyspace prefix.
 pub struct Feeds {
@@ -61,6 +65,21 @@ impl Feeds {
         self.open(span, Some(after), ROUND_BUFFER_BYTES).await
     }
 
+    /// Returns false unless the keys of `span` have certainly stayed as they were from `after` to `until`.
+    pub(super) async fn is_unchanged(&self, span: &Span, after: Ts, until: Ts) -> bool {
+        let read = async {
+            let mut watch = self.watch(span, Some(after)).await.ok()?;
+            loop {
+                let batch = watch.next().await?.ok()?;
+                let has_change = batch.changes.iter().any(|change| change.commit_ts <= until) || !watch.breaks().is_empty();
+                if has_change || batch.checkpoint >= until {
+                    return Some(!has_change);
+                }
+            }
+        };
+        matches!(runtime::timeout(CATCH_UP_TIMEOUT, read).await, Ok(Some(true)))
+    }
+
     async fn open(&self, span: &Span, after: Option<Ts>, buffer_bytes_max: usize) -> Result<Watch> {
         let ([start, end], is_txn) = (span::user_bounds(self.api, span), span.family() == Family::Txn);
         let options = WatchOptions {
@@ -90,7 +109,7 @@ fn watch_options(after: Option<Ts>, all_keyspaces: bool) -> WatchOptions {
 }
 
 /// Makes the stores record the changes of a raw span.
-pub(super) async fn enable_raw(cluster: &Cluster, span: &Span) -> Result<()> {
+pub(crate) async fn enable_raw(cluster: &Cluster, span: &Span) -> Result<()> {
     enable_raw_keys(cluster, raw_keys(cluster.api, span), cluster.concurrency()).await
 }
 

@@ -37,6 +37,8 @@ const OWED_MAX: usize = 256;
 const STANDBY_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The end of the track is confirmed with each segment, and at least this often.
 const END_CHECK_INTERVAL: Duration = Duration::from_secs(15);
+/// A quiet log tests its bucket this many intervals apart instead.
+const PROBE_INTERVALS: u32 = 3;
 
 /// How far a track is written.
 #[derive(Clone, Copy, Default)]
@@ -102,16 +104,18 @@ pub(super) struct Recorder<'a> {
 }
 
 impl<'a> Recorder<'a> {
-    /// Continues after `last`, or else starts at the current time.
+    /// Continues after `last`, or else starts at the `handover` or at the current time. No write was in flight at a handover, so
+    /// that time is confirmed.
     pub async fn start(
         session: &'a Session<'a>,
         owner: &'a Owner<'a>,
         track: &'a Track,
         last: Option<&SegmentName>,
+        handover: Option<Ts>,
         position: &'a Cell<Position>,
     ) -> Result<Recorder<'a>> {
-        let (cluster, after) = (session.follower.cluster, last.map(|last| last.to));
-        let confirmed = last.map_or(Ts(0), |last| last.confirmed);
+        let (cluster, after) = (session.follower.cluster, last.map(|last| last.to).or(handover));
+        let confirmed = last.map(|last| last.confirmed).or(handover).unwrap_or_default();
         let found = mark_standby(track, confirmed, standby::check(cluster, &track.span).await).await?;
         let mut lost = SpanSet::default();
         if track.span.family() != Family::Txn {
@@ -196,16 +200,23 @@ impl<'a> Recorder<'a> {
         }
         let (session, now) = (self.session, runtime::now());
         let interval = session.follower.options.interval;
-        let (mut due, mut standby_due, mut end_due) = (now + interval, now, now + END_CHECK_INTERVAL);
-        let mut fallback_due = now;
+        let (mut written_at, mut checked_at, mut standby_due, mut fallback_due) = (now, now, now, now);
         while !session.is_done() {
-            let wait = due.since(runtime::now()).max(interval / 10).min(END_CHECK_INTERVAL);
+            let wait = (written_at + interval)
+                .since(runtime::now())
+                .max(interval / 10)
+                .min(END_CHECK_INTERVAL);
             if let Ok(batch) = runtime::timeout(wait, self.watch().next()).await {
                 self.on_batch(batch.expect("a feed ends only after an error")?).await?;
             }
-            if (self.is_urgent() || runtime::now() >= due) && self.try_end_segment().await? {
+            let is_idle = self.is_idle().await;
+            if !is_idle {
+                session.quiet.end();
+            }
+            let is_due = runtime::now() >= written_at + session.quiet.segment_pause();
+            if (self.is_urgent() || is_due) && self.try_end_segment().await? {
                 Box::pin(self.maybe_record_in_rounds()).await?;
-                (due, end_due) = (runtime::now() + interval, runtime::now() + END_CHECK_INTERVAL);
+                (written_at, checked_at) = (runtime::now(), runtime::now());
             }
             if runtime::now() >= standby_due && self.checked < self.checkpoint {
                 self.check_standby().await?;
@@ -214,10 +225,41 @@ impl<'a> Recorder<'a> {
             if runtime::now() >= fallback_due && self.try_renew_fallback().await {
                 fallback_due = runtime::now() + fallback::INTERVAL;
             }
-            if runtime::now() >= end_due {
-                session.destination.confirm_files(self.track, &self.end_files).await?;
-                end_due = runtime::now() + END_CHECK_INTERVAL;
+            let is_metered = is_idle && self.track.directory.local_path().is_none();
+            let pause = if is_metered {
+                PROBE_INTERVALS * interval
+            } else {
+                END_CHECK_INTERVAL
+            };
+            if runtime::now() >= checked_at + pause {
+                if is_metered {
+                    self.probe().await?;
+                } else {
+                    session.destination.confirm_files(self.track, &self.end_files).await?;
+                }
+                checked_at = runtime::now();
             }
+        }
+        Ok(())
+    }
+
+    /// Returns true if the next segment would only move the end of the log, and the log restores all changes without it.
+    async fn is_idle(&self) -> bool {
+        let (session, position) = (self.session, self.position.get());
+        let is_empty = self.buffer.is_empty() && self.file_count() == 0 && self.segment == LogSegment::default();
+        let has_no_gap =
+            self.owed.is_empty() && self.standbys.is_empty() && self.former_standbys.is_empty() && self.restores.is_empty();
+        let has_base = position.can_have_base && session.base_ts.get().is_some_and(|ts| ts <= position.confirmed);
+        (self.idle.is_some() && is_empty && has_no_gap && has_base && self.reach.has_all_changes(session))
+            && session.destination.has_stored_tenants().await
+    }
+
+    /// Shows that the bucket would accept a change. One track does that for all.
+    async fn probe(&self) -> Result<()> {
+        if self.track.span == self.session.destination.header.spans[0] {
+            let (directory, name) = (&self.track.directory, name::probe(self.checkpoint));
+            directory.create_message(&name, &()).await?;
+            directory.discard(&name).await;
         }
         Ok(())
     }
@@ -241,6 +283,9 @@ impl<'a> Recorder<'a> {
 
     async fn on_checkpoint(&mut self, checkpoint: Ts) -> Result<()> {
         self.checkpoint = checkpoint;
+        if self.track.span.family() == Family::Txn {
+            self.session.txn_checkpoint.set(checkpoint);
+        }
         self.confirmed = self.pending.confirm(self.checkpoint).unwrap_or(self.confirmed);
         let pd = self.session.follower.cluster.pd();
         if let Ok(Ok(now)) = runtime::timeout(PD_TIMEOUT, pd.timestamp()).await {
@@ -436,6 +481,7 @@ impl<'a> Recorder<'a> {
         let position = self.position.get();
         let (is_empty, changed_until) = (*segment == LogSegment::default(), &self.session.changed_until);
         if !is_empty {
+            self.session.quiet.end();
             changed_until.set(changed_until.get().max(self.checkpoint));
         }
         let kind = if !segment.gaps.is_empty() {

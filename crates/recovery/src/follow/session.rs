@@ -1,6 +1,7 @@
 //! [`Session`]: a follower while it holds its lease. It restarts the recorders after failures, and reports to PD.
 
 use std::cell::{Cell, RefCell};
+use std::convert::Infallible;
 use std::time::Duration;
 
 use backup::log::name::SegmentName;
@@ -13,15 +14,18 @@ use futures::future::select_all;
 use super::destination::Destination;
 use super::divided::Division;
 use super::recorder::{Position, Recorder};
-use super::{Follower, Notice, is_final, standby};
+use super::{Follower, Notice, Quiet, is_final, standby};
 use crate::follower::RESTART_PAUSE;
 use crate::gc_hold::{GcHold, Scope};
+use crate::holdup::{self, Holdup};
 use crate::lease::{Describe, Lease};
 use crate::owner::{Owner, mounts, place_of};
 
 const BARRIER_INTERVAL: Duration = Duration::from_secs(10);
 /// How long GC waits for a log that has disappeared, in case its file system is mounted again.
 const LOST_LOG_HISTORY: Duration = Duration::from_secs(3600);
+/// A log starts at a handover only while GC has certainly spared that time, under the default settings.
+const HANDOVER_AGE_MS_MAX: u64 = 300_000;
 /// How long a follower that stops spends on listing the log. It has confirmed the end of the log in any case.
 const FINAL_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -31,6 +35,9 @@ pub(super) struct Session<'a> {
     pub division: Option<&'a Division<'a>>,
     pub lease: &'a Lease<'a>,
     outcome: &'a Outcome,
+    pub quiet: &'a Quiet,
+    /// How far the feed of the transactional track has come.
+    pub txn_checkpoint: Cell<Ts>,
     barrier: String,
     has_begun: Cell<bool>,
     log_id: RefCell<String>,
@@ -40,14 +47,18 @@ pub(super) struct Session<'a> {
     pub positions: Vec<Cell<Position>>,
     /// The end of the latest segment of any track that may not be empty.
     pub changed_until: Cell<Ts>,
-    /// When the first base that leads to the end of the log had finished.
+    /// The first time that a base restores which leads to the end of the log.
     pub base_ts: Cell<Option<Ts>>,
+    /// The recent handover at which the next base should have its snapshot.
+    pub base_handover: Cell<Option<Ts>>,
     /// The gaps of all tracks that may contain the end of the log, merged and in ascending order.
     gaps: RefCell<Vec<Interval>>,
     /// Why the recorders were restarted, until each has written a segment.
     log_error: RefCell<Option<String>>,
     /// Why the log has no base, until it has one.
     base_error: RefCell<Option<String>>,
+    /// What the log waits for without an error.
+    obstacle: RefCell<Option<String>>,
 }
 
 /// What outlasts a session.
@@ -64,6 +75,7 @@ impl<'a> Session<'a> {
         destination: &'a Destination<'a>,
         lease: &'a Lease<'a>,
         outcome: &'a Outcome,
+        quiet: &'a Quiet,
     ) -> Session<'a> {
         Session {
             follower,
@@ -71,6 +83,8 @@ impl<'a> Session<'a> {
             destination,
             lease,
             outcome,
+            quiet,
+            txn_checkpoint: Cell::default(),
             barrier: format!("backup-log-{:016x}", place_of(&follower.options.to)),
             has_begun: Cell::new(false),
             log_id: RefCell::default(),
@@ -78,9 +92,11 @@ impl<'a> Session<'a> {
             positions: vec![Cell::default(); destination.header.spans.len()],
             changed_until: Cell::default(),
             base_ts: Cell::new(None),
+            base_handover: Cell::new(None),
             gaps: RefCell::default(),
             log_error: RefCell::default(),
             base_error: RefCell::default(),
+            obstacle: RefCell::default(),
         }
     }
 
@@ -102,9 +118,29 @@ impl<'a> Session<'a> {
             (self.follower.notify)(Notice::retrying(error));
             true
         };
-        Retry::every(RESTART_PAUSE, Limit::None)
-            .run(async || self.attempt().await, should_retry)
-            .await
+        let retry = Retry::every(RESTART_PAUSE, Limit::None);
+        tokio::select! {
+            biased;
+            outcome = retry.run(async || self.attempt().await, should_retry) => outcome,
+            never = self.keep_naming_obstacles() => match never {},
+        }
+    }
+
+    async fn keep_naming_obstacles(&self) -> Infallible {
+        let (Follower { cluster, options, .. }, mut holdup) = (self.follower, Holdup::new());
+        loop {
+            runtime::sleep(cluster.timings().job_renewal).await;
+            let checkpoint = self.txn_checkpoint.get();
+            let search = async || holdup::find_lock(cluster, &self.destination.header.spans[0], checkpoint).await;
+            let found = match options.to.obstacle() {
+                None => holdup.update(checkpoint, cluster.timings(), search).await,
+                of_storage => of_storage,
+            };
+            if self.obstacle.replace(found.clone()) != found {
+                found.into_iter().map(Notice::Waiting).for_each(self.follower.notify);
+                self.publish_errors();
+            }
+        }
     }
 
     async fn attempt(&self) -> Result<()> {
@@ -169,7 +205,15 @@ impl<'a> Session<'a> {
         let (Follower { cluster, notify, .. }, destination) = (self.follower, self.destination);
         let (now, ends) = (cluster.pd().timestamp().await?, self.resume_points(log).await?);
         let oldest = ends.iter().flatten().map(|last| last.to).min();
-        self.hold_gc(oldest.unwrap_or(now)).await?;
+        let handover = self.follower.options.handover.filter(|ts| {
+            let is_too_old = self.positions.iter().any(|position| position.get().too_old >= *ts);
+            !is_too_old && now.physical_ms() <= ts.physical_ms() + HANDOVER_AGE_MS_MAX
+        });
+        if ends.iter().any(Option::is_none) {
+            self.base_handover.set(handover);
+        }
+        let first = ends.iter().map(|last| last.map(|last| last.to).or(handover));
+        self.hold_gc(first.flatten().min().unwrap_or(now)).await?;
         let returned = self.lost_log.borrow_mut().take_if(|(id, _)| *id == *self.log_id.borrow());
         if returned.is_some() {
             GcHold::new(cluster, Scope::of(&self.destination.header.spans), self.lost_barrier())
@@ -183,8 +227,8 @@ impl<'a> Session<'a> {
             .await?;
         let mut recorders = Vec::new();
         for ((track, last), position) in log.tracks.iter().zip(ends).zip(&self.positions) {
-            recorders.push(Recorder::start(self, owner, track, last, position).await?);
-            if let (None, Some(abandoned)) = (last, track.last()) {
+            recorders.push(Recorder::start(self, owner, track, last, handover, position).await?);
+            if let (None, None, Some(abandoned)) = (last, handover, track.last()) {
                 notify(Notice::Interrupted(destination.time(abandoned.to)));
             }
         }
@@ -196,7 +240,7 @@ impl<'a> Session<'a> {
     }
 
     /// Returns the segment after which each track continues: the one before a hole that cuts off all bases, or else the last
-    /// one, or else none. A segment is passed over once the cluster has rejected its end as too old.
+    /// one, or else none. A segment is passed over once the cluster has rejected its end as too old, and if it precedes the handover.
     async fn resume_points<'l>(&self, log: &'l Log) -> Result<Vec<Option<&'l SegmentName>>> {
         let mut reaches = Vec::new();
         if !log.holes().is_empty() {
@@ -208,7 +252,9 @@ impl<'a> Session<'a> {
             let reached = reaches.iter().map(|reaches| reaches[index].end).max();
             let before_hole = reached.and_then(|ts| track.last_before_hole(ts));
             let mut candidates = before_hole.into_iter().chain(track.last());
-            ends.push(candidates.find(|name| name.to > position.get().too_old));
+            ends.push(
+                candidates.find(|name| name.to > position.get().too_old && Some(name.to) >= self.follower.options.handover),
+            );
         }
         Ok(ends)
     }
@@ -291,8 +337,9 @@ impl<'a> Session<'a> {
     }
 
     fn publish_errors(&self) {
-        let error = self.log_error.borrow().clone();
-        self.lease.set_retrying(error.or_else(|| self.base_error.borrow().clone()));
+        let causes = [&self.obstacle, &self.log_error, &self.base_error];
+        self.lease
+            .set_retrying(causes.into_iter().find_map(|cause| cause.borrow().clone()));
     }
 
     async fn keep_barrier(&self) -> Error {

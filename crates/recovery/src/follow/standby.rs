@@ -20,8 +20,7 @@ use crate::{Cluster, breaks, lease};
 
 /// An unavailable region stalls the feed, but must not keep the follower from starting.
 const FENCES_TIMEOUT: Duration = Duration::from_secs(10);
-/// The cause of a standby's gap. A follower that resumes recognizes the gap by it.
-pub const CAUSE: &str = "a standby";
+pub use backup::log::gaps::STANDBY as CAUSE;
 
 /// Keys of a track that are not a primary.
 #[derive(Clone)]
@@ -110,7 +109,14 @@ async fn find(cluster: &Cluster, span: &Span, fenced: Vec<Span>) -> Result<Stand
         .active
         .extend(spans.into_iter().map(|span| Closed { span, cause, since }));
     let promotions = jobs.succeeded.iter().filter(|job| job.kind() == Kind::Promotion);
-    let promoted = promotions.filter_map(|job| Some((span::select(span, &job.spans)?, Ts::compose(job.ended_ms + 1, 0))));
+    let promoted = promotions.filter_map(|job| Some((span::select(span, &job.spans)?, whole_from(job))));
     found.promoted.extend(promoted);
     Ok(found)
+}
+
+/// Returns a time from which the keys of a promotion have whole transactions. It moves its recovery point there before it ends.
+fn whole_from(promotion: &Job) -> Ts {
+    let point = promotion.work.standby().map(|state| Ts(state.target_ts));
+    let moved = point.filter(|ts| ts.physical_ms() >= promotion.started_ms);
+    moved.unwrap_or(Ts::compose(promotion.ended_ms + 1, 0))
 }

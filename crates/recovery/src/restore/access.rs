@@ -86,9 +86,9 @@ impl SavedPolicy {
         if source.summary.format != "ferrite" {
             return Ok(None);
         }
-        let (mut records, mut errors, cluster_id) = (Vec::new(), Vec::new(), source.summary.cluster_id);
-        for location in &source.neighbors {
-            let parent = Directory::open(location.clone())?;
+        let (mut records, mut errors) = (Vec::new(), Vec::new());
+        for (location, cluster_id) in source.neighbors.iter().cloned() {
+            let parent = Directory::open(location)?;
             let (found, failures) = records_of_backups(&parent, cluster_id).await;
             records.extend(found);
             errors.extend(failures);
@@ -144,8 +144,12 @@ impl Access {
     pub async fn plan(cluster: &Cluster, options: &RestoreOptions, work: &Work, created: &[KeyspaceMeta]) -> Result<Access> {
         let is_origin = work.summary.cluster_id == cluster.id();
         let closed = created.iter().filter(|keyspace| is_closed(keyspace));
-        let mut warnings = Vec::from_iter(closed.map(|KeyspaceMeta { name, .. }| {
-            format!("keyspace `{name}` was disabled, and stays so until you run `ferrite ctl keyspace enable {name}`")
+        let mut warnings = Vec::from_iter(closed.map(|keyspace| match (&keyspace.name, keyspace.erase_seconds()) {
+            (name, None) => format!("keyspace `{name}` was disabled, and stays so until you run `ferrite ctl keyspace enable {name}`"),
+            (name, Some(_)) => format!(
+                "keyspace `{name}` was removed, and is erased after a new grace period unless you run `ferrite ctl keyspace undelete \
+                 {name}`"
+            ),
         }));
         let Some(SavedPolicy {
             policy: saved,

@@ -35,8 +35,10 @@ pub struct Mapping {
     pub api: ApiVersion,
     pub selected: Vec<Span>,
     pub rewrite: Option<Rewrite>,
-    /// The keys of removed keyspaces, which stay empty.
+    /// The keys of removed and of excepted keyspaces, which get no data.
     pub removed: Vec<Span>,
+    /// The keyspaces that are no part of the target range.
+    pub excepted: Vec<u32>,
 }
 
 pub struct Batches {
@@ -154,8 +156,9 @@ impl Batches {
             }
         }
         self.totals = [self.totals, Totals::of(new_files.into_iter())].into_iter().sum();
+        let bounds = Vec::from_iter(source.iter().filter_map(|span| self.mapping.translate(span)));
         self.all.push(Batch {
-            spans: source.iter().filter_map(|span| self.mapping.translate(span)).collect(),
+            spans: span::without_keyspaces(&bounds, &self.mapping.excepted),
             source,
             parts: files.len(),
             totals: Totals::of(files.into_iter()),

@@ -5,13 +5,14 @@ use std::time::Duration;
 
 use backup::remote::retry;
 use backup::summary::{Summary, Totals};
-use backup::{Coverage, Error, Report, Result};
+use backup::{Coverage, Error, Report, Result, policy, span};
 use base::ByteSize;
 use futures::future::join_all;
 use parking_lot::Mutex;
 use proto::ferrite_backup::backup_store_client::BackupStoreClient;
 use proto::ferrite_backup::{Limits, Span};
 use proto::ferrite_tenant::Enforcement;
+use proto::keyspacepb::KeyspaceMeta;
 use proto::metapb::{PeerRole, Store, StoreState};
 use proto::pdpb;
 
@@ -78,10 +79,11 @@ pub async fn make(
 
     let (mut metadata, existing) = (work.metadata.clone(), Metadata::of_cluster(cluster).await?);
     metadata.reconcile(&existing)?;
+    let doomed = check_removed(&existing, work)?;
     let rules = RuleChanges::new(&metadata, &existing, &stores)?;
     if let Some(risk) = rules.risk.filter(|_| !options.force_rules) {
         return Err(Error::Incompatible(format!(
-            "{risk}; pass --skip-rules to keep the cluster's placement rules, or --force-rules to install the backup's"
+            "{risk}; pass --skip rules to keep the cluster's placement rules, or --allow unsafe-rules to install the backup's"
         )));
     }
 
@@ -131,7 +133,7 @@ pub async fn make(
         new_quotas: access.policy.keyspaces.len(),
         new_etcd_keys: etcd.added,
         replaced_etcd_keys: etcd.replaced,
-        warnings: [&work.warnings[..], &access.warnings, &placement.warnings].concat(),
+        warnings: [&work.warnings[..], &access.warnings, &placement.warnings, &doomed].concat(),
         summary: work.summary.clone(),
         target: work.coverage(),
         regions_with_data: if resumed_files.is_some() { 0 } else { regions_with_data },
@@ -154,10 +156,23 @@ pub async fn check_files(cluster: &Cluster, options: &RestoreOptions, work: &Wor
     if expected.pairs() == 0 && !options.allow_empty {
         return Err(match expected.expired_pairs() {
             expired @ 1.. if work.revival.is_none() => Error::Expired(expired),
-            _ => Error::NoData(work.summary.coverage.clone()),
+            _ => Error::NothingToRestore(work.summary.coverage.clone()),
         });
     }
     Ok(expected)
+}
+
+/// Fails if all restored keys would be erased at the end of a grace period. Returns a warning for each such keyspace otherwise.
+fn check_removed(existing: &Metadata, work: &Work) -> Result<Vec<String>> {
+    let is_doomed =
+        |keyspace: &&KeyspaceMeta| keyspace.erase_seconds().is_some() && policy::has_keyspace(&work.spans, keyspace.id);
+    let mut reasons = existing.keyspaces.iter().filter(is_doomed).map(|KeyspaceMeta { name, .. }| {
+        format!("keyspace `{name}` is removed, and will be erased unless you run `ferrite ctl keyspace undelete {name}`")
+    });
+    match span::keyspace_of(&work.spans) {
+        Some(_) => reasons.next().map_or(Ok(Vec::new()), |reason| Err(Error::Infeasible(reason))),
+        None => Ok(reasons.collect()),
+    }
 }
 
 /// Fails if some regions would reject the restore, after others have been cleared.
@@ -239,7 +254,7 @@ fn check_space(reachable: &BTreeMap<u64, Limits>, required: u64) -> Result<()> {
     let mib = |bytes: u64| ByteSize::mib(bytes.div_ceil(1 << 20));
     Err(Error::Infeasible(format!(
         "it needs about {} on each store, but store {store} has {} of free disk space beyond server.disk-reserve; free up \
-         space, add stores, or pass --skip-space-check",
+         space, add stores, or pass --allow low-space",
         mib(required),
         mib(limits.usable_bytes),
     )))

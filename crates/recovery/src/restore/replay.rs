@@ -138,8 +138,9 @@ impl Replay {
         owner::place_of(&self.log.directory.location)
     }
 
-    /// Returns an error if the log does not determine all of the `selected` keys.
-    pub async fn find_gap(&self, selected: &[Span]) -> Result<Option<Error>> {
+    /// Returns an error if the log does not determine all of the `selected` keys, apart from those of the `empty` keyspaces.
+    pub async fn find_gap(&self, selected: &[Span], empty: &[u32]) -> Result<Option<Error>> {
+        let selected = &span::without_keyspaces(selected, empty);
         let (log, found) = (&self.log, gaps::preventing(self.log.gaps(self.ts).await?, selected));
         let Some(gap) = found.iter().rfind(|gap| Interval::of_gap(gap).contains(self.ts)) else {
             return Ok(None);

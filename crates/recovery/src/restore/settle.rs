@@ -35,7 +35,7 @@ pub(super) async fn run(cluster: &Cluster, spans: &[Span]) -> Result<()> {
             continue;
         }
         resolve(cluster, deleted, vec![deleted.clone()]).await?;
-        resolve(cluster, deleted, possibly_locked(cluster, &others).await?).await?;
+        resolve(cluster, deleted, cluster.possibly_locked(&others).await?).await?;
     }
     Ok(())
 }
@@ -43,17 +43,6 @@ pub(super) async fn run(cluster: &Cluster, spans: &[Span]) -> Result<()> {
 async fn resolve(cluster: &Cluster, deleted: &Span, scanned: Vec<Span>) -> Result<()> {
     let policy = Dependents { deleted, scanned };
     retry(async || cluster.resolve_selected_locks(&policy).await).await
-}
-
-/// Leaves out the hibernated regions that have no locks, so that a small restore does not wake the cluster.
-async fn possibly_locked(cluster: &Cluster, spans: &[Span]) -> Result<Vec<Span>> {
-    let (pd, now) = (cluster.pd(), cluster.timestamp().await?);
-    let stores = retry(async || Ok(pd.stores(true).await?)).await?;
-    let ranges = client::ranges_to_scan(pd.dialer(), cluster.id(), &stores, now).await;
-    let parts = ranges
-        .iter()
-        .flat_map(|range| spans.iter().filter_map(|span| span::clip(span, &range.start, &range.end)));
-    Ok(parts.collect())
 }
 
 impl GcPolicy for Dependents<'_> {

@@ -1,12 +1,13 @@
 //! [`Source`]: what a restore needs to know about a backup, in terms that do not depend on its format.
 
+use backup::catalog::Query;
 use backup::directory::Directory;
 use backup::log::Target;
 use backup::ownership::mark_of;
 use backup::stored::Backup;
 use backup::summary::Summary;
 use backup::tikv::TikvBackup;
-use backup::{Error, Location, ReadOptions, Result, Selection, catalog, span};
+use backup::{Error, Location, ReadOptions, Result, catalog, span};
 use base::Ts;
 use proto::ferrite_backup::{DataFile, EtcdKeys, Family, Manifest, Mark, Rewrite, Span, StoredFile};
 use proto::ferrite_tenant::Policy;
@@ -28,8 +29,8 @@ pub struct Source {
     pub policy: Option<Policy>,
     /// `None` if the backup does not record them.
     pub etcd: Option<EtcdKeys>,
-    /// The directories whose backups and logs may have newer grants.
-    pub neighbors: Vec<Location>,
+    /// The directories whose backups and logs may have newer grants, and the cluster whose records count in each.
+    pub neighbors: Vec<(Location, u64)>,
     /// The keyspaces that another job had written only in part.
     pub incomplete: Vec<u32>,
     /// Why `latest` leaves out later changes of some selected keys.
@@ -77,7 +78,7 @@ impl Source {
             chain => Source::of_chain(chain?),
         };
         if is_directory {
-            source.neighbors.push(location.clone());
+            source.neighbors.push((location.clone(), source.summary.cluster_id));
             source.warnings.push(format!(
                 "this restores only the backup in {location} itself; pass --to-time to consider the backups and the log below it"
             ));
@@ -85,9 +86,9 @@ impl Source {
         Ok(source)
     }
 
-    /// Opens the point that the catalog of `location` has for `target`.
-    pub async fn at(location: &Location, target: Target, selection: &Selection) -> Result<Source> {
-        let point = catalog::find(location, target, selection).await?;
+    /// Opens the point that the catalog of `location` has for `query`.
+    pub async fn at(location: &Location, query: &Query<'_>) -> Result<Source> {
+        let (point, Query { target, selection, .. }) = (catalog::find(location, query).await?, *query);
         let chain = Backup::open_chain(&point.backup).await?;
         let header = Manifest {
             pieces: Vec::new(),
@@ -173,7 +174,7 @@ impl Source {
             metadata: Metadata::of_backup(manifest),
             policy: manifest.policy.clone(),
             etcd: manifest.etcd.clone(),
-            neighbors: vec![chain[0].directory.location.join("..")],
+            neighbors: vec![(chain[0].directory.location.join(".."), manifest.cluster_id)],
             incomplete: manifest.incomplete_keyspaces.clone(),
             outdated: None,
             unconfirmed: None,

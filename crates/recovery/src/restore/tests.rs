@@ -111,10 +111,14 @@ impl Generated {
     }
 
     async fn plan_latest(&self, selected: Span) -> Batches {
-        let source = Source::at(&self.directory("").location, Target::Latest, &Selection::default())
-            .await
-            .unwrap();
+        let source = Source::at(
+            &self.directory("").location,
+            &backup::catalog::Query::new(Target::Latest, &Selection::default()),
+        )
+        .await
+        .unwrap();
         let mapping = Mapping {
+            excepted: Vec::new(),
             api: ApiVersion::V1,
             selected: vec![selected],
             rewrite: None,
@@ -208,7 +212,11 @@ async fn latest_names_an_older_backup_if_a_section_of_the_chain_lacks_a_file() {
         backups.add(day, day == 3, 4, 2).await;
     }
     fs::remove_file(backups.0.path().join("2/SECTIONS/2_1").join(DATA)).unwrap();
-    let found = backup::catalog::find(&backups.directory("").location, Target::Latest, &Selection::default()).await;
+    let found = backup::catalog::find(
+        &backups.directory("").location,
+        &backup::catalog::Query::new(Target::Latest, &Selection::default()),
+    )
+    .await;
     assert!(matches!(found, Err(Error::NotLatest { ts: base::Ts(1), .. })));
 }
 

@@ -77,7 +77,7 @@ impl Expected {
         match (self.pairs(), self.expired_pairs()) {
             (0, _) => Some(format!("the backup has no pairs for {}", work.coverage())),
             (live, expired @ 1..) if work.revival.is_none() => Some(format!(
-                "{expired} of the {} selected pairs have expired; pass --revive-expired to restore them without their expiry",
+                "{expired} of the {} selected pairs have expired; pass --skip expiry to restore them without it",
                 live + expired
             )),
             _ => None,
@@ -201,7 +201,8 @@ async fn now_seconds(cluster: &Cluster) -> Result<u64> {
 /// Cuts `span` wherever a second part of one layer starts, so that a segment overlaps at most two parts of each layer.
 /// `parts` has the layer and span of each.
 fn cut(span: &Span, parts: &[(usize, &Span)]) -> Vec<Segment> {
-    let mut own = Vec::from_iter((0..parts.len()).filter(|index| parts[*index].1.family == span.family));
+    let mut own =
+        Vec::from_iter((0..parts.len()).filter(|index| span::select(parts[*index].1, std::slice::from_ref(span)).is_some()));
     own.sort_by_key(|index| &parts[*index].1.start);
     let mut current = Segment {
         span: span.clone(),

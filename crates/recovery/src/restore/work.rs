@@ -1,5 +1,6 @@
 //! [`Work`]: the selected part of a backup, translated to the keys of the target.
 
+use backup::catalog::Query;
 use backup::hold::Hold;
 use backup::log::Target;
 use backup::selection::find_keyspace;
@@ -57,7 +58,12 @@ impl Work {
         let mut source = match options.to_time {
             Some(target) => {
                 let target = resumed_target(cluster, &options.from, target).await?;
-                Source::at(&options.from, target, &options.selection).await?
+                let query = Query {
+                    except: &options.except,
+                    cluster_id: cluster.id(),
+                    ..Query::new(target, &options.selection)
+                };
+                Source::at(&options.from, &query).await?
             }
             None => Source::open(&options.from, &options.read).await?,
         };
@@ -69,10 +75,15 @@ impl Work {
             )));
         }
         check_author(cluster, &source).await?;
-        let selected = options.selection.within(api, &source.spans, &source.metadata.keyspaces)?;
+        let mut selected = options.selection.within(api, &source.spans, &source.metadata.keyspaces)?;
+        let excepted = leave_out(cluster, &mut source, &selected, &options.except).await?;
         let removed = select_keyspaces(&mut source, &selected, options)?;
-        let policy = SavedPolicy::read(options, &source, &selected).await?;
-        let coverage = Coverage::of(api, &selected);
+        let mut policy = SavedPolicy::read(options, &source, &selected).await?;
+        let coverage = Coverage::of(api, &span::without_keyspaces(&selected, &excepted));
+        if let Some(piece) = &options.piece {
+            selected = selected.iter().filter_map(|span| span::select(span, piece)).collect();
+            (policy, source.metadata) = (None, Metadata::default());
+        }
         let rewrite = match &options.destination {
             Some(destination) => Some(rewrite(cluster, destination, coverage.keyspace_id, &source.metadata.keyspaces).await?),
             None => None,
@@ -81,11 +92,17 @@ impl Work {
             api,
             selected,
             rewrite: rewrite.clone(),
-            removed,
+            removed: removed
+                .iter()
+                .chain(&excepted)
+                .flat_map(|id| span::of_keyspace(*id))
+                .collect(),
+            excepted,
         };
-        let spans = Vec::from_iter(mapping.selected.iter().filter_map(|span| mapping.translate(span)));
+        let bounds = Vec::from_iter(mapping.selected.iter().filter_map(|span| mapping.translate(span)));
+        let spans = span::without_keyspaces(&bounds, &mapping.excepted);
         if let Some(replay) = &source.replay {
-            match replay.find_gap(&mapping.selected).await? {
+            match replay.find_gap(&mapping.selected, &[&removed[..], &mapping.excepted].concat()).await? {
                 Some(Error::Gap { keys, .. }) if options.allow_gaps => source.warnings.push(format!(
                     "the log has a gap at this time, so the restore of {keys} may be incomplete, and so may that of other deleted \
                      or ingested ranges; see `ferrite ctl backup list`"
@@ -111,9 +128,9 @@ impl Work {
         let batches = Batches::new(source.files, mapping, report).await?;
         let etcd = source
             .etcd
-            .filter(|_| rewrite.is_none() && spans.iter().all(span::is_unbounded));
+            .filter(|_| rewrite.is_none() && bounds.iter().all(span::is_unbounded));
         if batches.part_count() == 0 && !options.allow_empty {
-            return Err(Error::NoData(coverage));
+            return Err(Error::NothingToRestore(coverage));
         }
         let mut metadata = source.metadata;
         // Rules and keyspaces describe the original place.
@@ -127,7 +144,7 @@ impl Work {
         if options.destination.as_ref().is_some_and(|to| to.keyspace.is_some()) {
             metadata.keyspaces.clear();
         }
-        metadata.narrow(api, &spans);
+        metadata.narrow(api, &bounds);
         let mut work = Work {
             api,
             backup_id: source.id,
@@ -249,9 +266,45 @@ async fn check_author(cluster: &Cluster, source: &Source) -> Result<()> {
     }
 }
 
-/// Checks that the backup has the selected keyspaces, and names them in its summary. Returns the keys of those that were being
+/// Removes the excepted keyspaces and their placement rules from `source`, and returns their IDs.
+async fn leave_out(cluster: &Cluster, source: &mut Source, selected: &[Span], except: &[Keyspace]) -> Result<Vec<u32>> {
+    if except.is_empty() {
+        return Ok(Vec::new());
+    }
+    if cluster.api != ApiVersion::V2 || !selected.iter().all(span::is_unbounded) {
+        let reason = "--except-keyspace applies only to a restore of a whole cluster with API v2";
+        return Err(Error::Selection(reason.into()));
+    }
+    // The cluster may have created the keyspace since.
+    let (saved, existing) = (&source.metadata.keyspaces, Metadata::of_cluster(cluster).await?.keyspaces);
+    let mut ids = Vec::new();
+    for keyspace in except {
+        let [of_backup, of_cluster] = [saved, &existing].map(|known| find_keyspace(keyspace, known));
+        let is_other = |id: &u32| saved.iter().any(|own| own.id == *id) && of_backup.as_ref().ok() != Some(id);
+        if let Some(id) = of_cluster.as_ref().ok().filter(|id| is_other(id)) {
+            return Err(Error::Incompatible(format!("keyspace {id} has another name in the backup")));
+        }
+        ids.extend(of_cluster.ok());
+        ids.extend(
+            of_backup
+                .map(Some)
+                .or_else(|error| find_keyspace(keyspace, &existing).map(|_| None).or(Err(error)))?,
+        );
+    }
+    let kept = span::without_keyspaces(selected, &ids);
+    source.metadata.keyspaces.retain(|keyspace| !ids.contains(&keyspace.id));
+    source.incomplete.retain(|id| !ids.contains(id));
+    let rules = &mut source.metadata.rules;
+    rules.retain(|rule| {
+        kept.iter()
+            .any(|span| span::clip(span, &rule.start_key, &rule.end_key).is_some())
+    });
+    Ok(ids)
+}
+
+/// Checks that the backup has the selected keyspaces, and names them in its summary. Returns the IDs of those that were being
 /// removed, of which it may hold a part.
-fn select_keyspaces(source: &mut Source, selected: &[Span], options: &RestoreOptions) -> Result<Vec<Span>> {
+fn select_keyspaces(source: &mut Source, selected: &[Span], options: &RestoreOptions) -> Result<Vec<u32>> {
     let all = &source.metadata.keyspaces;
     let own = all.iter().filter(|keyspace| policy::has_keyspace(selected, keyspace.id));
     let (mut removed, live): (Vec<_>, Vec<_>) = own.partition(|keyspace| is_removed(keyspace));
@@ -270,7 +323,7 @@ fn select_keyspaces(source: &mut Source, selected: &[Span], options: &RestoreOpt
         let reason = format!("keyspace `{name}` is incomplete in the backup, because {cause}");
         if !options.allow_gaps {
             return Err(Error::Unfinished(format!(
-                "{reason}; select another keyspace or backup, or pass --allow-gaps"
+                "{reason}; select another backup, or pass --except-keyspace {name} or --allow gaps"
             )));
         }
         source.warnings.push(reason);
@@ -281,7 +334,7 @@ fn select_keyspaces(source: &mut Source, selected: &[Span], options: &RestoreOpt
     source
         .warnings
         .extend(during.map(|keyspace| tenants::removed(keyspace).to_string()));
-    Ok(removed.iter().flat_map(|keyspace| span::of_keyspace(keyspace.id)).collect())
+    Ok(removed.iter().map(|keyspace| keyspace.id).collect())
 }
 
 async fn rewrite(

@@ -5,17 +5,17 @@ use std::time::Duration;
 use backup::directory::Directory;
 use backup::stored::{Backup, verified_marker};
 use backup::summary::{MANIFEST, STARTED};
-use backup::{Error, Location, Report, Result, sections};
-use base::runtime;
+use backup::{Error, Location, Report, Result, sections, span};
+use base::{WallTime, runtime};
 use proto::ferrite_agent::Run;
-use proto::ferrite_backup::Format;
+use proto::ferrite_backup::{Family, Format, SourceTime, Span};
 
 use super::next::{self, Earlier};
 use super::{Archive, ArchiveError, selection};
 use crate::injected_bugs::{self, Bug};
 use crate::metadata::Metadata;
 use crate::owner::Owner;
-use crate::{CreateOptions, Outcome};
+use crate::{CreateOptions, Outcome, lease, migrate};
 
 /// The storage may be why an attempt has failed. A prune deletes what is left of it.
 const DISCARD_TIMEOUT: Duration = Duration::from_secs(30);
@@ -37,6 +37,12 @@ impl Archive<'_> {
                 Some(outcome) if is_fresh => return Ok(outcome),
                 _ => earlier = self.earlier().await?,
             }
+        }
+        if let Some(last) = earlier.last()
+            && self.is_verified(last).await?
+            && let Some(outcome) = self.reuse(last).await?
+        {
+            return Ok(outcome);
         }
         let location = |is_increment| self.directory.location.join(&next::name(run, is_increment));
         let mut increment = None;
@@ -71,6 +77,39 @@ impl Archive<'_> {
         Ok(earlier.is_finished && directory.exists(&verified_marker(&earlier.id)).await?)
     }
 
+    /// Returns the `last` backup if a new one would be the same, because the keys are fenced or their standby has stopped.
+    async fn reuse(&self, last: &Earlier) -> Result<Option<Outcome>> {
+        let roles = lease::roles(self.cluster).await?;
+        if roles.find(self.spec.keyspace_id).is_none() {
+            return Ok(None);
+        }
+        let backup = match Backup::open_whole_chain(Directory::open(last.location.clone())?).await {
+            Err(error) if error.is_bad_backup() => return Ok(None),
+            opened => opened?.swap_remove(0),
+        };
+        let (manifest, clock) = (&backup.manifest, self.cluster.clock_map().await?);
+        let is_unchanged = |keys: &Span| {
+            let entry = roles
+                .entries()
+                .iter()
+                .find(|entry| span::is_within(keys, std::slice::from_ref(&entry.span)));
+            let time = entry.and_then(|entry| {
+                entry
+                    .final_ts
+                    .map(|ts| clock.time_of(ts))
+                    .or(migrate::source_time(&entry.state))
+            });
+            let is_same = |saved: &SourceTime| saved.span.as_ref() == Some(keys) && Some(WallTime(saved.time_ms)) == time;
+            manifest.source_times.iter().any(is_same)
+        };
+        let mut followed = manifest
+            .spans
+            .iter()
+            .filter(|it| matches!(it.family(), Family::Txn | Family::RawDefault));
+        let warning = "the recovery point has not moved, so the previous backup stands for this one";
+        Ok(followed.all(is_unchanged).then(|| outcome(&backup, vec![warning.to_owned()])))
+    }
+
     /// Finishes and verifies the backup of a failed run. Returns `None` if it is of no use.
     async fn resume(&self, last: &Earlier, now_ms: u64, report: Report<'_>) -> Result<Option<Outcome>, ArchiveError> {
         if !last.is_worth_resuming(self.spec, now_ms) {
@@ -79,13 +118,7 @@ impl Archive<'_> {
         }
         let outcome = match self.write(last.location.clone(), last.base.clone(), report).await {
             // Only its verification is left.
-            Err(Error::Exists { .. }) => Outcome {
-                summary: Backup::open(&last.location).await?.summary(),
-                resumed_files: None,
-                selected_pairs: None,
-                verified_pairs: None,
-                warnings: Vec::new(),
-            },
+            Err(Error::Exists { .. }) => outcome(&Backup::open(&last.location).await?, Vec::new()),
             Err(error) if is_final(&error) => return Ok(None),
             written => written?,
         };
@@ -137,6 +170,16 @@ impl Archive<'_> {
         // A restore to a time would choose it as its base.
         discard(location, true).await;
         Err(ArchiveError::NewBackupDamaged(defect.into()))
+    }
+}
+
+fn outcome(existing: &Backup, warnings: Vec<String>) -> Outcome {
+    Outcome {
+        summary: existing.summary(),
+        resumed_files: None,
+        selected_pairs: None,
+        verified_pairs: None,
+        warnings,
     }
 }
 

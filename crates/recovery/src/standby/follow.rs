@@ -33,10 +33,13 @@ use self::host::Host;
 pub use self::part::Helper;
 use super::fence::Fence;
 use super::writes::Writes;
-use super::{Route, Scope, Standby, compare, safe_point_name, set_state, source_clock, uncopied, watch, watch_options};
+use super::{
+    Route, Scope, Standby, compare, safe_point_name, schedules, set_state, source_clock, uncopied, watch, watch_options,
+};
 use crate::crew::{Coordinator, Crew};
 use crate::follow::feeds;
 use crate::follower::{RESTART_PAUSE, Stop};
+use crate::holdup::{self, Holdup};
 use crate::lease::Lease;
 use crate::transfer::origin::{Origin, Snapshot, Survey};
 use crate::transfer::{Comparison, Context, Dataset, Error, Notice, Notify, Result, TtlPolicy};
@@ -122,6 +125,8 @@ struct Session<'a> {
     coordinator: Option<Coordinator<'a>>,
     /// The number of processes that this route has needed to keep pace with its source.
     processes_min: Cell<u64>,
+    /// The lock in the source that keeps the recovery point from advancing.
+    holdup: RefCell<Option<String>>,
 }
 
 /// The keys that an attempt copies first.
@@ -176,6 +181,7 @@ impl Follower<'_> {
         };
         if options.is_all() {
             Box::pin(group.check_all()).await?;
+            schedules::flush_logs(group.connections).await?;
         }
         let sessions = routes.iter().map(async |route| {
             let (state, is_caught_up) = Box::pin(follow_route(&group, route)).await.inspect_err(|_| stop.request())?;
@@ -185,7 +191,11 @@ impl Follower<'_> {
                 needs_verification: is_caught_up && is_tikv,
             })
         });
-        join_all(sessions).await.into_iter().collect()
+        tokio::select! {
+            biased;
+            outcomes = join_all(sessions) => outcomes.into_iter().collect(),
+            never = Box::pin(schedules::keep_inheriting(self.source, self.target)), if options.is_all() => match never {},
+        }
     }
 
     /// Compares the point at which the follower has stopped, unless `cancel` completes first. A difference drops the point.
@@ -252,6 +262,7 @@ async fn hold_lease(group: &Group<'_>, route: &Route, origin: &Origin) -> Result
                 was_unsettled: Cell::new(false),
                 coordinator: group.crew.map(|crew| Coordinator::new(crew, rounds::board(route))),
                 processes_min: Cell::new(1),
+                holdup: RefCell::default(),
             };
             Box::pin(session.begin()).await?;
             if group.routes.last().is_some_and(|last| last.span == route.span) {
@@ -298,7 +309,26 @@ impl Session<'_> {
             self.group.report_retry(error);
             true
         };
-        RESTART.run(async || self.follow().await, is_transient).await
+        tokio::select! {
+            biased;
+            outcome = RESTART.run(async || self.follow().await, is_transient) => outcome,
+            never = self.keep_naming_locks(), if self.route.from.is_txn() => match never {},
+        }
+    }
+
+    async fn keep_naming_locks(&self) -> std::convert::Infallible {
+        let (source, mut holdup) = (self.group.source, Holdup::new());
+        let keys = Selection::client_span(self.route.from.keyspace_id, &self.route.range, true);
+        loop {
+            runtime::sleep(source.timings.job_renewal).await;
+            let checkpoint = self.applied_ts();
+            let search = async || holdup::find_lock(&source.connect().await?, &keys, checkpoint).await;
+            let found = holdup.update(checkpoint, source.timings, search).await;
+            let found = found.map(|lock| format!("in the source, {lock}"));
+            if self.holdup.replace(found.clone()) != found {
+                self.lease.set_retrying(found);
+            }
+        }
     }
 
     /// Copies the differences whenever the feed cannot continue.

@@ -18,7 +18,7 @@ use proto::ferrite_backup::{Family, Span, StandbyCheckpoint};
 use proto::ferrite_tenant::Edit;
 use proto::keyspacepb::KeyspaceState;
 
-use super::{Standby, begun_jobs, fence, safe_point_name, source_probe, switchover_job, target_hold, undo, unlisted};
+use super::{Standby, begun_jobs, fence, safe_point_name, schedules, source_probe, switchover_job, target_hold, undo, unlisted};
 use crate::breaks::{self, Break, Cause, History, Holder};
 use crate::lease::Lease;
 use crate::migrate::{self, checked_ts};
@@ -83,19 +83,29 @@ impl Promotion<'_> {
         for Standby { span, state, .. } in &standbys {
             check_point(&cluster, span, state).await.context("nothing was promoted")?;
         }
+        if standbys.iter().any(|standby| standby.keys == Coverage::default()) {
+            announce_schedules(self.target, self.notify).await?;
+        }
         end_schedules(self.target, &standbys, self.notify).await?;
-        for Standby { span, keys, .. } in standbys {
-            let (state, undone) = match Box::pin(promote(self.target, &cluster, &span)).await {
-                Err(error) if is_still_following(&error) => return Err(Error::StillFollowing { keys }),
-                outcome => outcome?,
+        for group in standbys.chunk_by(|a, b| open_together(&a.span, &b.span)) {
+            let spans = Vec::from_iter(group.iter().map(|standby| &standby.span));
+            let outcomes = match Box::pin(promote(self.target, &cluster, &spans)).await {
+                Err(error) if is_still_following(&error) => {
+                    let keys = group[0].keys.clone();
+                    return Err(Error::StillFollowing { keys });
+                }
+                outcomes => outcomes?,
             };
-            switchover_job::forget_ended(&cluster, Some(state.source_cluster_id)).await?;
-            let name = safe_point_name(&state);
-            (self.notify)(Notice::SourceGcHeld { name });
-            if span.family() != Family::Txn {
-                (self.notify)(Notice::SourceRawFeedEnabled);
+            for (Standby { span, keys, .. }, (state, undone)) in group.iter().zip(outcomes) {
+                switchover_job::forget_ended(&cluster, Some(state.source_cluster_id)).await?;
+                let name = safe_point_name(&state);
+                (self.notify)(Notice::SourceGcHeld { name });
+                if span.family() != Family::Txn {
+                    (self.notify)(Notice::SourceRawFeedEnabled);
+                }
+                let (span, keys) = (span.clone(), keys.clone());
+                promoted.push((Standby { span, keys, state }, undone));
             }
-            promoted.push((Standby { span, keys, state }, undone));
         }
         Ok(promoted)
     }
@@ -156,6 +166,19 @@ pub(super) async fn select(cluster: &Cluster, ids: &[String], keyspace: Option<u
     Ok(standbys)
 }
 
+/// Names the backup schedules that start with the promotion.
+pub(super) async fn announce_schedules(target: &Site, notify: Notify<'_>) -> Result<()> {
+    let (backups, _) = Link::connect(target).await?.list().await?;
+    for schedule in backups.schedules.iter().filter(|schedule| schedule.is_dormant()) {
+        let has_agent = backups.agents.iter().any(|agent| agent.place_of(schedule).is_some());
+        notify(Notice::ScheduleFollows {
+            name: schedule.name.clone(),
+            missing_destination: (!has_agent).then(|| schedule.spec().place.clone()),
+        });
+    }
+    Ok(())
+}
+
 /// Removes the schedules that would start the followers again.
 pub(super) async fn end_schedules(target: &Site, standbys: &[Standby], notify: Notify<'_>) -> Result<()> {
     if standbys.is_empty() {
@@ -191,19 +214,40 @@ async fn count_undo(site: &Site, cluster: &Cluster, span: &Span, state: &Standby
     counted.ok().ok_or(Error::CountTimeout)?
 }
 
-/// Returns the standby's last state, and the number of keys that were returned to it.
-pub(super) async fn promote(site: &Site, cluster: &Cluster, span: &Span) -> Result<(StandbyCheckpoint, u64)> {
+/// The raw and the transactional keys of a whole cluster open together, so that its backups can continue from one timestamp.
+pub(super) fn open_together(a: &Span, b: &Span) -> bool {
+    backup::span::is_unbounded(a) && backup::span::is_unbounded(b)
+}
+
+/// Opens none of the `spans` until all are ready. Returns each standby's last state, and the number of keys that were returned to it.
+pub(super) async fn promote(site: &Site, cluster: &Cluster, spans: &[&Span]) -> Result<Vec<(StandbyCheckpoint, u64)>> {
+    let Some((&span, others)) = spans.split_first() else {
+        return Ok(Vec::new());
+    };
     let (target, range) = connect(site, cluster, span).await?;
     let job = Job::new(Work::Promotion(None), String::new(), vec![span.clone()]);
     let job = Lease::hold(cluster, job, async |lease| {
-        promote_with_lease(cluster, &target, span, &range, lease).await
+        let (state, undone) = Box::pin(prepare(cluster, &target, span, &range, lease)).await?;
+        if backup::span::is_unbounded(span) {
+            Box::pin(schedules::prepare_logs(site, cluster, span)).await?;
+            if others.is_empty() {
+                Box::pin(async { Link::connect(site).await?.take_over().await }).await?;
+            }
+        }
+        let mut outcomes = Box::pin(promote(site, cluster, others)).await?;
+        let owner = fence::new_owner(cluster, lease).await?;
+        breaks::reopen(cluster, std::slice::from_ref(span), Holder::Standby, owner).await?;
+        Box::pin(remove_keyspaces(cluster, &state, lease)).await?;
+        outcomes.insert(0, (state, undone));
+        Ok::<_, Error>(outcomes)
     });
-    let (state, undone) = job.await?;
-    target_hold(cluster, span, &state).release_or_expire().await;
-    Ok((state, undone))
+    let outcomes = job.await?;
+    target_hold(cluster, span, &outcomes[0].0).release_or_expire().await;
+    Ok(outcomes)
 }
 
-async fn promote_with_lease(
+/// Does all that precedes the opening of the keys.
+async fn prepare(
     cluster: &Cluster,
     target: &Dataset,
     span: &Span,
@@ -248,8 +292,6 @@ async fn promote_with_lease(
     for job in incomplete_keyspaces(&state, span) {
         lease.leave_unfinished(job).await?;
     }
-    breaks::reopen(cluster, spans, Holder::Standby, fence::new_owner(cluster, lease).await?).await?;
-    Box::pin(remove_keyspaces(cluster, &state, lease)).await?;
     Ok((state, undone))
 }
 

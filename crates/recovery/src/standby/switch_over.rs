@@ -23,7 +23,7 @@ use pd::jobs::{Fence, FencePhase, Job, Work};
 use pd::role::{Entry, Role, Roles};
 use proto::ferrite_backup::{Family, Span, StandbyCheckpoint, StandbyLink};
 
-use super::{Standby, begun_jobs, fence, promote, safe_point_name, switchover_job, target_hold, whole};
+use super::{Standby, begun_jobs, fence, promote, safe_point_name, schedules, switchover_job, target_hold, whole};
 use crate::breaks::Holder;
 use crate::lease::{self, Lease};
 use crate::tenants::Tenants;
@@ -115,6 +115,11 @@ impl Switchover<'_> {
             return Ok(Switched::NoStandby);
         }
         let parts = Box::pin(session.prepare(&standbys)).await.context("nothing was changed")?;
+        if parts.iter().any(|part| part.link.is_whole_cluster) {
+            // The follower passes a new schedule on a moment later. An unfinished upgrade or promotion rejects this.
+            let _kept_as_they_are = Box::pin(schedules::inherit(self.source, self.target)).await;
+            promote::announce_schedules(self.target, self.notify).await?;
+        }
         if !is_confirmed {
             return Ok(Switched::Ready(standbys));
         }
@@ -214,12 +219,15 @@ impl Session<'_> {
             self.wait_until(part, closed?).await?;
         }
         promote::end_schedules(self.job.target, standbys, self.job.notify).await?;
-        for (part, Standby { state, .. }) in parts.iter().zip(standbys) {
-            *state = self.promote(part).await?;
-            if let Err(error) = part.from.gc_hold(safe_point_name(state)).release().await {
-                (self.job.notify)(Notice::SourceGcNotReleased {
-                    error: chain(&error).to_string(),
-                });
+        let mut standbys = standbys.iter_mut();
+        for group in parts.chunk_by(|a, b| promote::open_together(&a.span, &b.span)) {
+            for ((part, (state, _)), standby) in group.iter().zip(self.promote(group).await?).zip(&mut standbys) {
+                if let Err(error) = part.from.gc_hold(safe_point_name(&state)).release().await {
+                    (self.job.notify)(Notice::SourceGcNotReleased {
+                        error: chain(&error).to_string(),
+                    });
+                }
+                standby.state = state;
             }
         }
         Ok(())
@@ -312,12 +320,15 @@ impl Session<'_> {
     }
 
     /// The follower may still be exiting, or its supervisor may have started it once more.
-    async fn promote(&self, part: &Part) -> Result<StandbyCheckpoint> {
+    async fn promote(&self, parts: &[Part]) -> Result<Vec<(StandbyCheckpoint, u64)>> {
         let retry = Retry::every(POLL_INTERVAL, Limit::Time(self.job.wait));
         let attempt = async || {
-            let closed = part.origin.survey().await?.final_ts(&part.id);
-            self.wait_until(part, closed.ok_or(Error::SourceReopened)?).await?;
-            Ok(promote::promote(self.job.target, &self.target, &part.span).await?.0)
+            for part in parts {
+                let closed = part.origin.survey().await?.final_ts(&part.id);
+                self.wait_until(part, closed.ok_or(Error::SourceReopened)?).await?;
+            }
+            let spans = Vec::from_iter(parts.iter().map(|part| &part.span));
+            Box::pin(promote::promote(self.job.target, &self.target, &spans)).await
         };
         retry.run(attempt, promote::is_still_following).await
     }

@@ -14,7 +14,8 @@ use tonic::Code;
 use crate::breaks::Cause;
 use crate::lease::Describe;
 use crate::schedules;
-use crate::text::{excerpt, size};
+use crate::text::excerpt;
+use base::size::rounded as size;
 
 /// Stands in for an error in a job's record.
 const SEE_OUTPUT: &str = "see the command's output";

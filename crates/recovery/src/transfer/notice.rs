@@ -12,44 +12,102 @@ pub type Notify<'a> = &'a dyn Fn(Notice);
 #[derive(Clone, Debug)]
 pub enum Notice {
     // Progress, counted in regions. Each kind of data has at most one scan at a time.
-    Scanning { is_txn: bool, progress: Progress },
-    ScanEnded { is_txn: bool },
+    Scanning {
+        is_txn: bool,
+        progress: Progress,
+    },
+    ScanEnded {
+        is_txn: bool,
+    },
 
     // Migrations and exports.
-    CannotResume { path: String },
-    MigrationIncomplete { path: String },
-    ResumingMigration { path: String },
-    StaleExport { time: String },
-    ExportIncomplete { error: String },
+    CannotResume {
+        path: String,
+    },
+    MigrationIncomplete {
+        path: String,
+    },
+    ResumingMigration {
+        path: String,
+    },
+    StaleExport {
+        time: String,
+    },
+    ExportIncomplete {
+        error: String,
+    },
 
     // Standbys.
-    Overwriting { deleted: u64, overwritten: u64 },
+    Overwriting {
+        deleted: u64,
+        overwritten: u64,
+    },
     PointDropped,
-    Difference { key: String, difference: &'static str },
-    Retrying { error: String },
+    Difference {
+        key: String,
+        difference: &'static str,
+    },
+    Retrying {
+        error: String,
+    },
     TikvSource,
-    Recopying { reason: String },
-    Waiting { reason: String },
-    GcNotHeld { cluster: &'static str, error: String },
-    Resuming { since: String },
-    Damaged { cause: Cause },
+    Recopying {
+        reason: String,
+    },
+    Waiting {
+        reason: String,
+    },
+    GcNotHeld {
+        cluster: &'static str,
+        error: String,
+    },
+    Resuming {
+        since: String,
+    },
+    Damaged {
+        cause: Cause,
+    },
     PointCollected,
     Fenced,
-    Unfenced { remedy: &'static str },
+    Unfenced {
+        remedy: &'static str,
+    },
     SwitchedOver,
     Following,
-    Divided { is_txn: bool, parts: usize },
+    Divided {
+        is_txn: bool,
+        parts: usize,
+    },
     GrantsSkipped,
-    GrantsNotEnforced { warning: String },
+    GrantsNotEnforced {
+        warning: String,
+    },
 
     // Promotions and switchovers.
-    NotCounted { error: String },
-    SourceGcHeld { name: String },
+    NotCounted {
+        error: String,
+    },
+    SourceGcHeld {
+        name: String,
+    },
     SourceRawFeedEnabled,
-    IncompleteKeyspace { id: u32 },
-    FencedKeys { keys: Coverage, subject: String },
-    ScheduleRemoved { name: String },
-    SourceGcNotReleased { error: String },
+    IncompleteKeyspace {
+        id: u32,
+    },
+    FencedKeys {
+        keys: Coverage,
+        subject: String,
+    },
+    ScheduleRemoved {
+        name: String,
+    },
+    ScheduleFollows {
+        name: String,
+        missing_destination: Option<String>,
+    },
+    SourceGcNotReleased {
+        error: String,
+    },
 }
 
 impl Notice {
@@ -138,6 +196,16 @@ impl fmt::Display for Notice {
                 f,
                 "{keys} were switched over to {subject}, and are fenced here; see `ferrite ctl status`"
             ),
+            Notice::ScheduleFollows {
+                name,
+                missing_destination,
+            } => match missing_destination {
+                None => write!(f, "backup schedule {name} continues in this cluster once it is the primary"),
+                Some(place) => write!(
+                    f,
+                    "warning: backup schedule {name} cannot continue here until an agent has the destination {place}"
+                ),
+            },
             Notice::ScheduleRemoved { name } => write!(f, "removed schedule {name}"),
             Notice::SourceGcNotReleased { error } => write!(
                 f,

@@ -26,7 +26,7 @@ volumeMounts: {{- include "ferrite.mounts" . | nindent 2 }}
 {{- end }}
 {{- $seconds := include "ferrite.seconds" (list "backup.deadlineSeconds" .Values.backup.deadlineSeconds 43200) }}
 {{- $query := regexFind "[?].*" $url }}
-{{- /* The directory has the job's name, so a restarted container resumes its backup. */}}
+{{- /* The directory has the job's name, so a repeated container resumes its backup, or finds it finished. */}}
 {{- $target := printf "%s/$(JOB_NAME)%s" (trimSuffix $query $url | trimSuffix "/") $query }}
 apiVersion: batch/v1
 kind: CronJob
@@ -54,7 +54,8 @@ spec:
           {{- /* Old backups are deleted only after a new one has succeeded. */}}
           {{ ternary "containers" "initContainers" (empty .Values.backup.keep) }}:
             - name: create
-              command: [ferrite, ctl, backup, create, --allow-empty, --to, {{ quote $target }}{{ $keyFlag }}]
+              command: [ferrite, ctl, backup, create, --allow-empty, --allow-existing,
+                --to, {{ quote $target }}{{ $keyFlag }}]
               {{- include "ferrite.backupContainer" . | nindent 14 }}
           {{- if .Values.backup.keep }}
           containers:

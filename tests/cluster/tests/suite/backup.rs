@@ -1,9 +1,12 @@
 //! `ferrite ctl backup` and `ferrite ctl restore` on clusters of real processes.
 
+mod azure;
 mod bank;
 mod br;
+mod buckets;
 mod clock;
 mod contents;
+mod copies;
 mod daily;
 mod disasters;
 mod expiry;
@@ -17,6 +20,7 @@ mod log_recovery;
 mod oracle;
 mod plan;
 mod point_in_time;
+mod rehearsals;
 mod rejections;
 mod restore_checks;
 mod roles;
@@ -24,8 +28,10 @@ mod s3;
 mod schedules;
 mod snapshots;
 mod standby;
+mod succession;
 mod tidb_flashback;
 mod tikv;
+mod undelete;
 mod watches;
 mod whole;
 

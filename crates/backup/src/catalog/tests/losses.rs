@@ -55,7 +55,7 @@ async fn the_newest_segments_are_missed_until_they_are_rewritten_or_a_backup_is_
     let backups = Backups::with_stated_log().await;
     backups.must_be_whole("base + log").await;
     backups.lose_segments(5..=6);
-    backups.must_have_lost("has a hole").await;
+    backups.must_have_lost("has a gap for all keys").await;
 
     // A follower that catches up has written more than it has confirmed.
     let mut again = SegmentName {

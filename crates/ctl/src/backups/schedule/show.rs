@@ -22,7 +22,7 @@ pub fn schedules(
 ) -> Result<()> {
     let row = |schedule: &Schedule| -> Vec<Field> {
         let (spec, Summary { state, problems }) = (schedule.spec(), summary(schedule));
-        let has_next = !spec.is_standby && !schedule.is_paused;
+        let has_next = !spec.is_standby && !schedule.is_paused && !schedule.is_dormant();
         vec![
             ("name", text(&schedule.name)),
             ("kind", spec.kind_name().into()),
@@ -87,7 +87,7 @@ pub fn windows(out: &mut Output<impl Write>, backups: &Backups, keyspace: Option
         } else {
             "the whole cluster"
         };
-        eprintln!("no schedule can restore {keys}; `ferrite ctl backup list` describes other backups");
+        eprintln!("no schedule can restore {keys}; `ferrite ctl backup list URL` describes other backups");
     }
     out.table(rows)?;
     Ok(has_windows)

@@ -362,6 +362,20 @@ fn a_keyspace_ages_by_its_own_life_time() {
 }
 
 #[test]
+fn a_grace_period_waits_for_the_end_of_the_upgrade() {
+    let removal = Kind::RemoveKeyspace(proto::ferrite_tenant::RemoveKeyspace {
+        keyspace: SHOP,
+        grace_seconds: 60,
+    });
+    let mut bench = cluster(current_store(1, "v2"));
+    change(&mut bench, set_state(SHOP, Disabled)).unwrap();
+    assert!(change(&mut bench, removal.clone()).unwrap_err().contains("upgrade finish"));
+    let (level, members) = (base::ClusterLevel::NEWEST, [options().member].into());
+    bench.must_ask(Request::RaiseClusterLevel { level, members });
+    change(&mut bench, removal).unwrap();
+}
+
+#[test]
 fn changes_are_recorded_as_events_once_the_upgrade_is_finished() {
     let events = |bench: &mut Bench, after, has_state| match bench.must_ask(Request::Tenants(TenantRequest::Events {
         after: Ts(after),

@@ -75,7 +75,7 @@ pub(super) async fn run<'a>(session: &'a Session<'a>, writer: Writer<'a>, copied
     };
     while !session.stop.is_reached(session.source_ts()) {
         let source_point = replay.round().await?;
-        session.lease.set_retrying(None);
+        session.lease.set_retrying(session.holdup.borrow().clone());
         replay.maybe_announce().await?;
         if replay.final_ts.is_some_and(|ts| ts <= session.source_ts()) {
             session.notify(Notice::SwitchedOver);

@@ -100,7 +100,7 @@ async fn a_backup_is_private_monitored_and_never_silently_empty() {
 
     let empty = backups.at("empty");
     must_succeed(&cluster, &mistyped.map(|arg| if arg == url { &empty } else { arg }));
-    must_fail(&cluster, &["restore", "--from", &empty, "--yes"], 2, "--allow-empty");
+    must_fail(&cluster, &["restore", "--from", &empty, "--yes"], 2, "--allow empty");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]

@@ -72,7 +72,7 @@ impl Clients {
     }
 
     /// Prewrites two keys of one region, as a client does that then crashes. The first is the primary. Returns the `start_ts`.
-    async fn abandon(&self, keys: [&str; 2], value: &str, use_async_commit: bool) -> Ts {
+    pub(super) async fn abandon(&self, keys: [&str; 2], value: &str, use_async_commit: bool) -> Ts {
         let ((mut store, context), start_ts) = (self.store_of(keys[0]).await, self.now().await);
         let mutation = |key| Mutation {
             key: bytes(key),

@@ -47,7 +47,7 @@ async fn a_continuous_backup_outlives_a_keyspace_and_brings_it_back() {
     shop.put_both("key", "kept").await;
     must_succeed(&cluster, &["keyspace", "disable", "shop"]);
     let before = must_catch_up(CONTINUOUS_BACKUP, &copy, &copy).await.0.to_string();
-    must_succeed(&cluster, &["keyspace", "delete", "shop", "--yes"]);
+    must_succeed(&cluster, &["keyspace", "delete", "shop", "--yes", "--erase-now"]);
     wait_until("the keyspace is destroyed", async || {
         cluster.logs().contains("destroyed the data of a deleted keyspace")
     })
@@ -64,7 +64,7 @@ async fn a_continuous_backup_outlives_a_keyspace_and_brings_it_back() {
     // The stores would destroy the restored data.
     must_succeed(&cluster, &["keyspace", "create", "gone"]);
     must_succeed(&cluster, &["keyspace", "disable", "gone"]);
-    must_succeed(&cluster, &["keyspace", "delete", "gone", "--yes"]);
+    must_succeed(&cluster, &["keyspace", "delete", "gone", "--yes", "--erase-now"]);
     must_fail(&cluster, &restore_into("gone"), 2, "was deleted");
 
     // The first keyspace of another cluster has the same ID as `shop`.
@@ -196,9 +196,9 @@ async fn a_restore_counts_what_clients_can_read_and_revives_on_request() {
     );
     assert_eq!(plan["selected_pairs"], 1);
     let carts = format!("restore --from {url} --prefix cart --yes");
-    must_say(&cluster, &carts, 2, "--revive-expired");
+    must_say(&cluster, &carts, 2, "--skip expiry");
     shop.must_both_be(&[("cart-new", "live")]).await;
-    assert_eq!(ctl(&cluster, &format!("{carts} --revive-expired"), 0).0["verified_pairs"], 2);
+    assert_eq!(ctl(&cluster, &format!("{carts} --skip expiry"), 0).0["verified_pairs"], 2);
     shop.must_both_be(&[("cart", "old")]).await;
 }
 
@@ -213,7 +213,7 @@ async fn a_backup_offers_nothing_of_a_keyspace_that_was_removed_meanwhile() {
     // This is what an interrupted backup leaves if its checkpoints are lost.
     std::fs::rename(format!("{url}/MANIFEST"), format!("{url}/STARTED")).unwrap();
     ctl(&cluster, "keyspace disable shop", 0);
-    ctl(&cluster, "keyspace remove shop --yes", 0);
+    ctl(&cluster, "keyspace remove shop --yes --erase-now", 0);
     let summary = must_say(
         &cluster,
         &format!("backup create --to {url}"),
@@ -230,7 +230,7 @@ async fn a_backup_offers_nothing_of_a_keyspace_that_was_removed_meanwhile() {
     );
     let whole = format!("restore --from {url} --dry-run");
     must_say(&cluster, &whole, 2, "because it was removed meanwhile");
-    assert_eq!(ctl(&cluster, &format!("{whole} --allow-gaps"), 0).0["selected_pairs"], 2);
+    assert_eq!(ctl(&cluster, &format!("{whole} --allow gaps"), 0).0["selected_pairs"], 2);
 }
 
 #[test]
@@ -365,7 +365,7 @@ async fn a_keyspace_is_removed_only_after_its_unfinished_restore_is_given_up() {
     ctl(&cluster, "keyspace disable trial", 0);
     must_say(&cluster, "keyspace remove trial --yes", 2, &format!("job remove {id}"));
     ctl(&cluster, &format!("job remove {id} --yes"), 0);
-    ctl(&cluster, "keyspace remove trial --yes", 0);
+    ctl(&cluster, "keyspace remove trial --yes --erase-now", 0);
     ctl(
         &cluster,
         &format!("backup create --allow-empty --to {}", backups.at("after")),

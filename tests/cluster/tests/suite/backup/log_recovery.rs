@@ -120,9 +120,9 @@ async fn a_follower_heals_holes_rollbacks_and_remounts_and_keeps_its_job() {
     must_stop(follower);
 
     std::fs::remove_file(lost).unwrap();
-    assert_eq!(causes(&cluster, &url, "hole"), ["missing files"]);
-    must_fail(&cluster, &["backup", "verify", &log], 1, "has a hole");
-    let message = must_fail(&cluster, &restore(&url, "latest", &["--yes"]), 2, "has a hole");
+    assert_eq!(causes(&cluster, &url, "gap"), ["missing files"]);
+    must_fail(&cluster, &["backup", "verify", &log], 1, "has a gap");
+    let message = must_fail(&cluster, &restore(&url, "latest", &["--yes"]), 2, "has a gap for all keys");
     let before = message.split([' ', '\n']).rfind(|word| word.parse::<u64>().is_ok()).unwrap();
     must_succeed(&cluster, &restore(&url, before, &["--dry-run"]));
     let follower = follow_log(&cluster, &url, &["--txn"]);
@@ -151,7 +151,7 @@ async fn a_follower_heals_holes_rollbacks_and_remounts_and_keeps_its_job() {
     };
     assert_eq!((healed.id, new.id), (job.id, old.id));
     must_stop(follower);
-    assert_eq!(must_succeed(&cluster, &["backup", "verify", &log])["holes"], 0);
+    assert_eq!(must_succeed(&cluster, &["backup", "verify", &log])["gaps"], 0);
     must_succeed(&cluster, &restore(&url, &in_hole, &["--into-prefix", "a-"]));
     must_succeed(&cluster, &restore(&url, "latest", &["--into-prefix", "b-"]));
     assert_eq!(

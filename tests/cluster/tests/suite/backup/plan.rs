@@ -48,12 +48,23 @@ async fn space_and_rules_are_checked_before_anything_is_deleted() {
     let (clients, all) = (Clients::of(&target).await, backups.at(""));
     let plan = must_succeed(
         &target,
-        &["restore", "--from", &all, "--to-time", "latest", "--force-rules", "--dry-run"],
+        &[
+            "restore",
+            "--from",
+            &all,
+            "--to-time",
+            "latest",
+            "--allow=unsafe-rules",
+            "--dry-run",
+        ],
     );
     assert_eq!(plan["changed_settings"][0], "location-labels=zone");
     clients.put_both("live", "1").await;
     must_fail(&target, &["restore", "--from", &url, "--yes"], 2, "from 3 to 1");
-    let plan = must_succeed(&target, &["restore", "--from", &url, "--yes", "--force-rules", "--dry-run"]);
+    let plan = must_succeed(
+        &target,
+        &["restore", "--from", &url, "--yes", "--allow=unsafe-rules", "--dry-run"],
+    );
     assert_eq!(
         (&plan["target"], &plan["changed_rules"][0]),
         (&"all keys".into(), &"app/one".into())
@@ -65,7 +76,7 @@ async fn space_and_rules_are_checked_before_anything_is_deleted() {
     target.restart_with(0, &["--config", &config]);
     must_fail(
         &target,
-        &["restore", "--from", &url, "--yes", "--skip-rules"],
+        &["restore", "--from", &url, "--yes", "--skip=rules"],
         2,
         "free disk space",
     );

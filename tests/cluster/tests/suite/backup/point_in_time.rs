@@ -79,7 +79,7 @@ async fn an_encrypted_log_restores_every_time_across_flashbacks_range_deletions_
     assert_eq!(gaps.iter().filter(is_listed).count(), 1, "{gaps:?}");
     let stderr = |output: Output| String::from_utf8(output.stderr).unwrap();
     assert!(stderr(restore_to(&in_gap, &["--yes"], 2)).contains("has a gap"));
-    assert!(stderr(restore_to(&in_gap, &["--yes", "--allow-gaps"], 0)).contains("may be incomplete"));
+    assert!(stderr(restore_to(&in_gap, &["--yes", "--allow=gaps"], 0)).contains("may be incomplete"));
 
     // With a key, these commands fail for a file that is not encrypted.
     let (later, log) = (format!("{url}/later"), format!("{url}/log"));
@@ -202,7 +202,7 @@ async fn the_window_is_enforced_and_follows_pruning_and_lost_files() {
     for edge in ["from", "to"] {
         must_succeed(
             &cluster,
-            &restore(&url, window[edge].as_str().unwrap(), &["--dry-run", "--allow-empty"]),
+            &restore(&url, window[edge].as_str().unwrap(), &["--dry-run", "--allow=empty"]),
         );
     }
 
@@ -263,7 +263,7 @@ async fn a_stopped_follower_holds_gc_and_is_reported_until_it_is_forgotten() {
     assert_eq!(restored.raw_pairs().await, pairs(&[("key", "1")]));
     assert!(matches!(restored.raw.ttl("key").await.unwrap(), Some(client::Ttl::Left(_))));
 
-    must_report(&source, "job_lagging", "has stopped").await;
+    must_report(&source, "recovery_point_old", "has stopped").await;
     let lag = r#"ferrite_pd_job_lag_seconds{kind="continuous-backup"}"#;
     wait_until("the lag to grow", async || source.nodes[0].metric(lag) >= 2.0).await;
     // A follower of the same keys does not replace this one unless it continues its log.
@@ -320,21 +320,9 @@ async fn a_restore_sorts_again_what_a_restarted_store_has_lost() {
     clients.commit(&[("a", None)]).await;
 
     let options = ::recovery::RestoreOptions {
-        from: backup::Location::parse(&url).unwrap(),
         to_time: Some(backup::log::Target::Ts(ts)),
-        allow_gaps: false,
-        read: backup::ReadOptions::default(),
-        selection: backup::Selection::default(),
-        destination: None,
         replace: true,
-        restart: false,
-        skip_rules: false,
-        force_rules: false,
-        skip_space_check: false,
-        allow_empty: false,
-        revive_expired: false,
-        skip_grants: false,
-        allow_stale_grants: false,
+        ..::recovery::RestoreOptions::new(backup::Location::parse(&url).unwrap())
     };
     let target = ::recovery::Cluster::connect(&[&cluster.endpoints()[0]], ClientOptions::default())
         .await

@@ -12,6 +12,9 @@ async fn a_bad_file_is_named_and_nothing_is_changed() {
     must_succeed(&cluster, &["backup", "create", "--to", &full]);
     must_fail(&cluster, &["backup", "create", "--to", &full], 2, "already contains a backup");
     clients.put_both("key", "2").await;
+    let finished = files(&full, "");
+    must_succeed(&cluster, &["backup", "create", "--to", &full, "--allow-existing"]);
+    assert_eq!(files(&full, ""), finished);
     must_succeed(&cluster, &["backup", "create", "--to", &increment, "--base", &full]);
     clients.put_both("key", "3").await;
 

@@ -61,7 +61,7 @@ async fn a_restore_counts_the_live_pairs_before_it_deletes() {
                 &cluster,
                 &[&restore[..], &["--prefix", prefix], extra].concat(),
                 2,
-                "--allow-empty",
+                "--allow=empty",
             );
         }
     }
@@ -78,7 +78,7 @@ async fn a_restore_counts_the_live_pairs_before_it_deletes() {
         must_succeed(&cluster, &[&restore[..], &["--dry-run"]].concat())["selected_pairs"],
         4
     );
-    let emptied = must_succeed(&cluster, &[&restore[..], &["--prefix", "missing", "--allow-empty"]].concat());
+    let emptied = must_succeed(&cluster, &[&restore[..], &["--prefix", "missing", "--allow=empty"]].concat());
     assert_eq!(emptied["selected_pairs"], 0);
     assert_eq!(must_succeed(&cluster, &restore)["selected_pairs"], 4);
     clients.must_both_be(&[("a", "old"), ("z", "old")]).await;

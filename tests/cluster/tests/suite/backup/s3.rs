@@ -131,7 +131,7 @@ async fn an_interrupted_restore_of_the_latest_time_does_not_restore_its_own_chan
 
     // The base is read to check it, and again after the range is cleared. The follower records that.
     s3.fail_data_requests_after(1, Fault::Forbidden);
-    let latest = restore(&url, "latest", &["--yes", "--allow-empty"]);
+    let latest = restore(&url, "latest", &["--yes", "--allow=empty"]);
     must_fail(&cluster, &latest, 2, "the restore is incomplete");
     s3.set_policy(|_| None);
     assert_eq!(stop(follower), Some(1));

@@ -10,23 +10,23 @@ use super::*;
 /// Each poll starts a process.
 const WAIT: Wait = Wait::up_to(TIMEOUT).every_ms(250);
 
-fn agent(cluster: &Cluster, dir: &Backups, name: &str, url: &str) -> Agent {
+pub fn agent(cluster: &Cluster, dir: &Backups, name: &str, url: &str) -> Agent {
     let config = format!("[[destinations]]\nname = 'far'\nurl = {url:?}");
     Agent::start(name, dir.0.path(), &cluster.endpoints(), &config).unwrap()
 }
 
-fn words(line: &str) -> Vec<&str> {
+pub fn words(line: &str) -> Vec<&str> {
     line.split(' ').collect()
 }
 
 #[track_caller]
-fn ctl(cluster: &Cluster, line: &str) -> Value {
+pub fn ctl(cluster: &Cluster, line: &str) -> Value {
     must_succeed(cluster, &words(line))
 }
 
 /// Repeats a command until it prints a row that matches, and returns that row.
 #[track_caller]
-fn wait_for_row(cluster: &Cluster, line: &str, matches: impl Fn(&Value) -> bool) -> Value {
+pub fn wait_for_row(cluster: &Cluster, line: &str, matches: impl Fn(&Value) -> bool) -> Value {
     let mut rows = Vec::new();
     let found = WAIT.poll(|| {
         rows = cluster.ctl_json(&words(line));
@@ -39,19 +39,19 @@ fn wait_for_row(cluster: &Cluster, line: &str, matches: impl Fn(&Value) -> bool)
 }
 
 #[track_caller]
-fn wait_for_text(cluster: &Cluster, line: &str, text: &str) -> Value {
+pub fn wait_for_text(cluster: &Cluster, line: &str, text: &str) -> Value {
     wait_for_row(cluster, line, |row| row.to_string().contains(text))
 }
 
-fn text(value: &Value) -> &str {
+pub fn text(value: &Value) -> &str {
     value.as_str().unwrap()
 }
 
 /// Waits until the log's reported window includes the present, and returns its end.
-fn wait_for_window(cluster: &Cluster) -> String {
+pub fn wait_for_window(cluster: &Cluster) -> String {
     let now = format!("{:.3}", jiff::Timestamp::now());
     let is_current = |row: &Value| row["kind"] == "log" && text(&row["to"]) > now.as_str();
-    text(&wait_for_row(cluster, "backup schedule windows", is_current)["to"]).to_owned()
+    text(&wait_for_row(cluster, "backup list", is_current)["to"]).to_owned()
 }
 
 #[tokio::test]
@@ -168,7 +168,7 @@ fn nothing_is_pruned_while_a_kept_backup_is_damaged_or_belongs_to_another_cluste
         .wait_until("the old backup is pruned", || !Path::new(&old).exists())
         .unwrap();
     ctl(&cluster, "backup schedule pause daily");
-    for location in column(&cluster, &words("backup schedule windows"), "location") {
+    for location in column(&cluster, &words("backup list"), "location") {
         ctl(&cluster, &format!("backup verify {}", text(&location)));
     }
 

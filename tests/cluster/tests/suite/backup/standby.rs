@@ -153,7 +153,7 @@ async fn a_raw_standby_keeps_ttls_and_copies_again_after_the_source_has_collecte
     inspector.raw.read_recovery_points();
     assert_eq!(inspector.raw_pairs().await, pairs(&[("a", "2"), ("c", "2"), ("e", "2")]));
     assert!(matches!(inspector.raw.ttl("a").await.unwrap(), Some(client::Ttl::Left(_))));
-    must_report(&target, "job_lagging", "has stopped").await;
+    must_report(&target, "recovery_point_old", "has stopped").await;
 
     primary.raw.delete("c").await.unwrap();
     primary.raw.put("f", "3").await.unwrap();

@@ -139,14 +139,7 @@ const REQUIRED_EVENTS: [&str; 15] = [
 ];
 
 /// The reasons of the status that outlast the kills of nodes and commands. They describe neither the stores nor the requests.
-const AFTEREFFECTS: [&str; 6] = [
-    "backup_failed",
-    "crash_loop",
-    "gc_stalled",
-    "job_unfinished",
-    "job_retrying",
-    "job_lagging",
-];
+const AFTEREFFECTS: [&str; 4] = ["recovery_point_old", "crash_loop", "gc_stalled", "job_unfinished"];
 
 /// A client of one feature.
 trait Workload: Send + 'static {

@@ -129,7 +129,7 @@ fn a_key_rotation_and_the_removal_of_a_keyspace_survive_cuts() {
     });
     let operation = |cluster: &mut Cluster, progress: &Progress| {
         cluster.must_run("encryption rotate");
-        cluster.must_run("keyspace remove shop --yes");
+        cluster.must_run("keyspace remove shop --yes --erase-now");
         progress.raise(1);
         let record = cluster.nodes[0].data_dir().join("store/erased-keyspaces");
         let is_erased = || record.metadata().is_ok_and(|meta| meta.len() > 0);

@@ -93,7 +93,7 @@ fn disk_full_and_a_keyspace_is_removed() -> Outcome {
     };
     bulk.fill(0..3, 0);
     bulk.site.retry(&["keyspace", "disable", "bulk"]);
-    bulk.site.retry(&["keyspace", "remove", "bulk", "--yes"]);
+    bulk.site.retry(&["keyspace", "remove", "bulk", "--yes", "--erase-now"]);
     bulk.site.finish()
 }
 

@@ -10,12 +10,14 @@ use testkit::Process;
 use super::{Outcome, Site};
 
 cases! {
-    long backup_failed: BackupFailed;
-    long backup_overdue: BackupOverdue, AgentMissing;
-    long agents_disagree: AgentsIdle, AgentsDisagree;
-    long cluster_moved: ClusterMoved, BackupFailed;
-    long job_lagging: JobRunning, JobRetrying, JobLagging;
+    long backup_failed: RecoveryPointOld;
+    long backup_overdue: RecoveryPointOld;
+    long agents_disagree: RecoveryPointOld;
+    long cluster_moved: ClusterMoved, RecoveryPointOld;
+    long job_lagging: JobRunning, RecoveryPointOld;
     long job_unfinished: JobUnfinished;
+    long rehearsal_failed: RehearsalFailed;
+    long keyspace_removed: KeyspaceRemoved;
 }
 
 fn backup_failed() -> Outcome {
@@ -27,19 +29,19 @@ fn backup_failed() -> Outcome {
         .for_each(|path| std::fs::write(path, "").unwrap());
     let create = ["backup", "create", "--to", &format!("{manual}/full")];
     assert!(!site.cluster.ctl(&create).status.success());
-    site.must_report(BackupFailed, "Fix the cause and repeat its command");
+    site.must_report(RecoveryPointOld, "Fix the cause and repeat its command");
     std::fs::remove_file(&manual).unwrap();
     site.ctl(&create);
     site.must_be_healthy();
 
     assert!(!site.cluster.ctl(&create).status.success());
-    let reason = site.must_report(BackupFailed, "job remove");
+    let reason = site.must_report(RecoveryPointOld, "job remove");
     site.follow(&reason, "job remove", &["--yes"]);
     site.must_be_healthy();
 
     let _agent = agent(&site, "a", "scheduled");
     site.ctl(&["backup", "schedule", "create", "daily", "--to", "far", "--every", "1d"]);
-    let reason = site.must_report(BackupFailed, "The agents try again");
+    let reason = site.must_report(RecoveryPointOld, "The agents try again");
     std::fs::remove_file(&scheduled).unwrap();
     site.follow(&reason, "backup schedule run", &[]);
     site.finish()
@@ -58,11 +60,11 @@ fn backup_overdue() -> Outcome {
         "1s",
         "--continuous",
     ]);
-    site.must_report(AgentMissing, "Start `ferrite agent`");
-    site.must_report(BackupOverdue, "Start an agent");
+    site.must_report(RecoveryPointOld, "Start `ferrite agent`");
+    site.must_report(RecoveryPointOld, "Start an agent");
     assert!(site.ctl(&["job"]).contains("none has ever succeeded"));
     let _agent = agent(&site, "a", "far");
-    site.retry(&["backup", "schedule", "windows"]);
+    site.retry(&["backup", "list"]);
     // On a busy machine, a backup takes longer than the interval. The advice for that is to raise it.
     let set_interval = |site: &Site, span| site.ctl(&["backup", "schedule", "set", "often", "--every", span]);
     set_interval(&site, "1d");
@@ -70,9 +72,9 @@ fn backup_overdue() -> Outcome {
 
     site.ctl(&["backup", "schedule", "pause", "often"]);
     set_interval(&site, "1s");
-    let backups = |site: &Site| site.ctl(&["backup", "schedule", "windows"]).matches(" backup ").count();
+    let backups = |site: &Site| site.ctl(&["backup", "list"]).matches(" backup ").count();
     let before = backups(&site);
-    let reason = site.must_report(BackupOverdue, "schedule resume");
+    let reason = site.must_report(RecoveryPointOld, "schedule resume");
     site.follow(&reason, "backup schedule resume", &[]);
     site.until("the missed backup is taken", |site| (backups(site) > before).then_some(()));
     set_interval(&site, "1d");
@@ -82,11 +84,11 @@ fn backup_overdue() -> Outcome {
 fn agents_disagree() -> Outcome {
     let mut site = Site::start("");
     let _first = agent(&site, "a", "far");
-    let reason = site.must_report(AgentsIdle, "schedule create");
+    let reason = site.must_report(RecoveryPointOld, "schedule create");
     site.follow(&reason, "backup schedule create", &["daily", "--to", "far", "--every", "1d"]);
-    site.retry(&["backup", "schedule", "windows"]);
+    site.retry(&["backup", "list"]);
     let second = agent(&site, "b", "mistyped");
-    let reason = site.must_report(AgentsDisagree, "Correct that agent's configuration, and restart it");
+    let reason = site.must_report(RecoveryPointOld, "Correct that agent's configuration, and restart it");
     assert!(reason.message.contains("agent b has"), "{reason:?}");
     second.stop().unwrap();
     let _second = agent(&site, "b", "far");
@@ -121,7 +123,7 @@ fn cluster_moved() -> Outcome {
     site.cluster.start_all();
     let (_third, directory) = (agent(&site, "c", "far"), path(&site, "far/daily"));
     assert!(!site.cluster.ctl(&back_up).status.success());
-    let reason = site.must_report(BackupFailed, "Fix the cause");
+    let reason = site.must_report(RecoveryPointOld, "Fix the cause");
     assert!(reason.message.contains(&format!("backup claim {directory}`")), "{reason:?}");
     let prune = ["backup", "prune", &directory, "--keep", "0", "--yes"];
     assert!(!site.cluster.ctl(&prune).status.success());
@@ -146,7 +148,7 @@ fn job_lagging() -> Outcome {
     std::fs::rename(&log, &moved).unwrap();
     std::fs::write(&log, "").unwrap();
     follower.resume().unwrap();
-    site.must_report(JobRetrying, "Fix the cause");
+    site.must_report(RecoveryPointOld, "Fix the cause");
     follower.pause().unwrap();
     std::fs::remove_file(&log).unwrap();
     std::fs::rename(&moved, &log).unwrap();
@@ -154,15 +156,55 @@ fn job_lagging() -> Outcome {
     site.retry(&["status"]);
 
     drop(follower);
-    site.must_report(JobLagging, "Repeat its command");
+    site.must_report(RecoveryPointOld, "Repeat its command");
     let follower = background(&site, &follow);
     site.until("the log continues", |site| {
         (!site.ctl(&["job"]).contains("unfinished")).then_some(())
     });
     site.retry(&["status"]);
     drop(follower);
-    let reason = site.must_report(JobLagging, "job remove");
+    let reason = site.must_report(RecoveryPointOld, "job remove");
     site.follow(&reason, "job remove", &["--yes"]);
+    site.finish()
+}
+
+fn rehearsal_failed() -> Outcome {
+    let mut site = Site::start("");
+    let _agent = agent(&site, "a", "far");
+    site.ctl(&[
+        "backup",
+        "schedule",
+        "create",
+        "daily",
+        "--to",
+        "far",
+        "--every",
+        "1d",
+        "--full-every",
+        "1d",
+    ]);
+    let back_up = ["backup", "schedule", "run", "daily", "--wait"];
+    site.retry(&back_up);
+    let files = |directory: std::path::PathBuf| std::fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path());
+    for file in files(path(&site, "far/daily").into()).flat_map(files) {
+        if file.extension().is_some_and(|extension| extension == "data") {
+            let damaged = vec![0; file.metadata().unwrap().len() as usize];
+            std::fs::write(file, damaged).unwrap();
+        }
+    }
+    site.ctl(&["backup", "schedule", "set", "daily", "--rehearse-every", "1s"]);
+    let reason = site.must_report(RehearsalFailed, "Fix the cause");
+    site.follow(&reason, "backup schedule run", &["--wait"]);
+    site.finish()
+}
+
+fn keyspace_removed() -> Outcome {
+    let mut site = Site::start("server.api-version = 'v2'");
+    for action in [&["create"][..], &["disable"], &["remove", "--yes"]] {
+        site.retry(&[&["keyspace"], action, &["shop"]].concat());
+    }
+    let reason = site.must_report(KeyspaceRemoved, "keyspace undelete");
+    site.follow(&reason, "keyspace undelete", &["shop"]);
     site.finish()
 }
 

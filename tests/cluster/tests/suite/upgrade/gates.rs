@@ -66,6 +66,8 @@ async fn use_features(cluster: &Cluster) {
     run(&["backup", "create", "--to", backups.path().join("full").to_str().unwrap()]);
     run(&["job"]);
     run(&["backup", "schedule", "create", "daily", "--to", "far", "--every", "1d"]);
+    let rehearsed = "backup schedule create weekly --to far --every 7d --rehearse-every 1d";
+    must_exit(cluster, &Vec::from_iter(rehearsed.split(' ')), 2, "upgrade finish");
     let full = backups.path().join("full");
     let next = backups.path().join("next");
     run(&[
@@ -76,7 +78,7 @@ async fn use_features(cluster: &Cluster) {
         "--base",
         full.to_str().unwrap(),
     ]);
-    run(&["restore", "--from", full.to_str().unwrap(), "--revive-expired", "--dry-run"]);
+    run(&["restore", "--from", full.to_str().unwrap(), "--skip=expiry", "--dry-run"]);
     let revocations = [proto::ferrite_tenant::Revocation::of_name("app", 1)];
     let revoked = ::recovery::access::copy(&::recovery::Connections::new(txn.pd()), &revocations).await;
     revoked.unwrap();

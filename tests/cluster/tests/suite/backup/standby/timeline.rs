@@ -86,7 +86,7 @@ impl Site {
         self.ctl("keyspace quota DEFAULT --rate 9000");
         self.create("shop-2").await;
         self.ctl("keyspace disable shop");
-        self.ctl("keyspace remove shop --yes");
+        self.ctl("keyspace remove shop --yes --erase-now");
         let is_destroyed = async || self.0.logs().contains("destroyed the data of a deleted keyspace");
         wait_until("the keyspace is destroyed", is_destroyed).await;
     }

@@ -118,7 +118,7 @@ impl Workload for ContinuousBackup {
         let (from, count) = (run.path(DIRECTORY), self.states.len());
         for (ts, models) in [&self.states[count / 2], &self.states[count - 1]] {
             let time = ts.to_string();
-            let restore = ["restore", "--from", &from, "--to-time", &time, "--yes", "--allow-empty"];
+            let restore = ["restore", "--from", &from, "--to-time", &time, "--yes", "--allow=empty"];
             run.ctl_until_success(&restore).await?;
             run.record("restore to a time");
             for (table, model) in self.tables.iter_mut().zip(models) {

@@ -84,7 +84,7 @@ fn must_have(secure: &Secure, value: &str) {
 async fn wait_for_window(secure: &Secure) -> String {
     let (now, mut end) = (format!("{:.3}", jiff::Timestamp::now()), String::new());
     let is_current = async || {
-        let windows = rows(secure, "backup schedule windows");
+        let windows = rows(secure, "backup list");
         let ends = windows
             .iter()
             .filter(|row| row["kind"] == "log")

@@ -97,7 +97,10 @@ async fn a_keyspace_is_disabled_enabled_and_deleted() {
     .await;
 
     cluster.new_ctl().line("keyspace disable shop").must_succeed();
-    cluster.new_ctl().line("keyspace delete shop --yes").must_succeed();
+    cluster
+        .new_ctl()
+        .line("keyspace delete shop --yes --erase-now")
+        .must_succeed();
     wait_until("the disk is freed", async || sst_bytes(&engine) < MIB).await;
     assert_refused(shop.put("k", "v").await, "keyspace `shop` was deleted");
     assert_eq!(other.get("k").await.expect("get").as_deref(), Some(&b"kept"[..]));
@@ -127,7 +130,10 @@ async fn a_deleted_keyspace_leaves_the_raft_log_of_a_hibernated_region() {
     assert!(is_in_log());
 
     cluster.new_ctl().line("keyspace disable shop").must_succeed();
-    cluster.new_ctl().line("keyspace delete shop --yes").must_succeed();
+    cluster
+        .new_ctl()
+        .line("keyspace delete shop --yes --erase-now")
+        .must_succeed();
     wait_until("the log is erased", async || {
         cluster.logs().contains("erased deleted keyspaces from the Raft log")
     })

@@ -69,7 +69,7 @@ async fn copies_get_the_grants_of_their_time_and_no_revoked_one() {
     let manifest = format!("{url}/tue/MANIFEST");
     let intact = std::fs::read(&manifest).unwrap();
     std::fs::write(&manifest, "damaged").unwrap();
-    for (flags, code) in [("--dry-run", 2), ("--yes", 2), ("--dry-run --allow-stale-grants", 0)] {
+    for (flags, code) in [("--dry-run", 2), ("--yes", 2), ("--dry-run --allow stale-grants", 0)] {
         let output = new.ctl("ops", &format!("restore --from {url}/mon {flags}"));
         assert_eq!(output.status.code(), Some(code), "{output:?}");
         assert!(stderr(&output).contains("cannot look for newer grants"), "{output:?}");

@@ -89,7 +89,7 @@ async fn the_locks_of_a_deleted_keyspace_do_not_stall_other_watches() {
 
     secure.admin("keyspace disable shop");
     must_end(ended, "keyspace `shop` is disabled").await;
-    secure.admin("keyspace delete shop --yes");
+    secure.admin("keyspace delete shop --yes --erase-now");
     must_deliver(&other, "k", &mut kept).await;
     must_arrive("x\0\x04\x01k", &mut of_all).await;
 }
