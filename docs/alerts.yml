@@ -308,20 +308,20 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.instance }} writes plain text, while other nodes encrypt: see `ferrite ctl security encryption`"
-      - alert: FerriteBackupFailed
-        expr: avg by (job) (ferrite_health_condition{code="backup_failed", severity="warning"}) >= 0.5
-        for: 5m
+      - alert: FerriteRecoveryPointOld
+        expr: avg by (job) (ferrite_health_condition{code="recovery_point_old", severity="warning"}) >= 0.5
+        for: 1m
         labels:
           severity: warning
         annotations:
-          summary: "A backup has failed: see `ferrite ctl job`"
-      - alert: FerriteBackupOverdue
-        expr: avg by (job) (ferrite_health_condition{code="backup_overdue", severity="warning"}) >= 0.5
-        for: 5m
+          summary: "A backup, a log or a standby has failed or is behind: `ferrite ctl status` has the cause"
+      - alert: FerriteRehearsalFailed
+        expr: avg by (job) (ferrite_health_condition{code="rehearsal_failed", severity="warning"}) >= 0.5
+        for: 15m
         labels:
           severity: warning
         annotations:
-          summary: "A scheduled backup is overdue: see `ferrite ctl backup schedule`"
+          summary: "The rehearsal of a backup has failed: see `ferrite ctl status`"
       - alert: FerriteClusterMoved
         expr: avg by (job) (ferrite_health_condition{code="cluster_moved", severity="warning"}) >= 0.5
         for: 5m
@@ -329,27 +329,6 @@ groups:
           severity: warning
         annotations:
           summary: "The schedules are paused after a start at new addresses: see `ferrite ctl status`"
-      - alert: FerriteAgentMissing
-        expr: avg by (job) (ferrite_health_condition{code="agent_missing", severity="warning"}) >= 0.5
-        for: 5m
-        labels:
-          severity: warning
-        annotations:
-          summary: "No agent can run a backup schedule: see `ferrite ctl status`"
-      - alert: FerriteAgentsDisagree
-        expr: avg by (job) (ferrite_health_condition{code="agents_disagree", severity="warning"}) >= 0.5
-        for: 5m
-        labels:
-          severity: warning
-        annotations:
-          summary: "An agent has another location or key for a destination: see `ferrite ctl status`"
-      - alert: FerriteAgentsIdle
-        expr: avg by (job) (ferrite_health_condition{code="agents_idle", severity="warning"}) >= 0.5
-        for: 15m
-        labels:
-          severity: warning
-        annotations:
-          summary: "Agents are running, but there is no backup schedule: see `ferrite ctl backup schedule --help`"
       - alert: FerriteClusterFenced
         expr: avg by (job) (ferrite_health_condition{code="cluster_fenced", severity="warning"}) >= 0.5
         for: 30m
@@ -364,20 +343,6 @@ groups:
           severity: warning
         annotations:
           summary: "A restore or migration has left its keys partly written: see `ferrite ctl job`"
-      - alert: FerriteJobRetrying
-        expr: avg by (job) (ferrite_health_condition{code="job_retrying", severity="warning"}) >= 0.5
-        for: 15s
-        labels:
-          severity: warning
-        annotations:
-          summary: "A continuous backup or a standby is retrying after an error: see `ferrite ctl status`"
-      - alert: FerriteJobLagging
-        expr: avg by (job) (ferrite_health_condition{code="job_lagging", severity="warning"}) >= 0.5
-        for: 5m
-        labels:
-          severity: warning
-        annotations:
-          summary: "A continuous backup or a standby has stopped, or is more than 5 minutes behind: see `ferrite ctl job`"
       - alert: FerriteCorruptionRepaired
         expr: ferrite_health_condition{code="corruption_repaired", severity="notice"} == 1
         labels:
