@@ -81,7 +81,11 @@ fn of_log(log: &Windows, keyspace_id: Option<u32>) -> Vec<Period> {
     let concerns = |keys: &Coverage| keyspace_id.zip(keys.keyspace_id).is_none_or(|(asked, own)| asked == own);
     let gaps = log.gaps.iter().filter(|gap| concerns(&gap.keys));
     let gaps = gaps.map(|gap| (gap.times, &gap.keys, gap.data, gap.cause.as_str()));
-    let holes = log.holes.iter().map(|hole| (hole.times, &own, hole.data, hole.cause()));
+    // A base at a handover restores the last time of the hole before it.
+    let holes = log.holes.iter().flat_map(|hole| {
+        let parts = intervals::without(hole.times, &log.windows);
+        parts.into_iter().map(|times| (times, &own, hole.data, hole.cause()))
+    });
     for (times, keys, data, cause) in gaps.chain(holes) {
         let is_same = |other: &&mut Period| {
             other.cause.as_deref() == Some(cause) && other.keys == *keys && other.times.intersect(times).is_some()

@@ -1,14 +1,15 @@
-//! Which failures count as the lack of a permission.
+//! Which failures count as the lack of a permission, and which responses suffice.
 
 use std::io;
+use std::net::SocketAddr;
 
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::TcpListener;
 
 use super::*;
 
-/// Returns a directory of a service on loopback that gives every request this response.
-async fn responding(status: &'static str, body: &'static str) -> Directory {
+/// Starts a service on loopback that gives every request this response.
+async fn serve(status: &'static str, body: &'static str) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     tokio::spawn(async move {
@@ -20,6 +21,11 @@ async fn responding(status: &'static str, body: &'static str) -> Directory {
             lines.get_mut().write_all(response.as_bytes()).await.unwrap();
         }
     });
+    address
+}
+
+async fn responding(status: &'static str, body: &'static str) -> Directory {
+    let address = serve(status, body).await;
     let url = format!("s3://bucket/dir?endpoint=http://{address}&region=test&access-key=tester&secret-access-key=hunter2");
     Directory::open(Location::parse(&url).unwrap()).unwrap()
 }
@@ -48,6 +54,19 @@ async fn the_status_of_a_response_decides_and_not_its_text() {
     for error in errors_of(&responding("403 Forbidden", "<Error><Code>ExpiredToken</Code></Error>").await).await {
         assert!(error.has_expired_credentials() && !error.is_denied(), "{error}");
     }
+}
+
+#[tokio::test]
+async fn a_gcs_endpoint_needs_no_batch_requests() {
+    let (key, address) = (tempfile::NamedTempFile::new().unwrap(), serve("204 No Content", "").await);
+    let json = r#"{"private_key": "", "private_key_id": "", "client_email": "", "disable_oauth": true}"#;
+    std::fs::write(&key, json).unwrap();
+    let url = format!(
+        "gs://bucket/dir?endpoint=http://{address}&credentials-file={}",
+        key.path().display()
+    );
+    let directory = Directory::open(Location::parse(&url).unwrap()).unwrap();
+    directory.delete(&["one".to_owned(), "two".to_owned()]).await.unwrap();
 }
 
 #[test]

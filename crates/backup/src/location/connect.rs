@@ -212,7 +212,8 @@ fn gcs(gcs: &Gcs, connector: Connector) -> Result<Arc<dyn ObjectStore>> {
     if !gcs.predefined_acl.is_empty() {
         builder = builder.with_http_connector(Acl::for_gcs(connector, &gcs.predefined_acl)?);
     }
-    shared(builder.build())
+    // A batch belongs to the JSON API, which an endpoint of the XML API need not have.
+    shared(builder.with_disable_bulk_delete(true).build())
 }
 
 /// The client reads only the key of a service account, and would report a missing field for any other type.

@@ -120,7 +120,7 @@ async fn the_first_writes_after_a_switchover_are_in_no_gap() {
         row["state"] == "window" && row["from_ts"].as_u64() > Some(times[1].0.0) && row["from_ts"].as_u64() < Some(times[2].0.0)
     });
     let rows = east.ctl_json(&words("backup list daily"));
-    assert!(rows.iter().all(|row| row["state"] != "gap"), "{rows:?}");
+    assert_eq!(rows.iter().find(|row| row["state"] == "gap"), None);
     let third = Cluster::one(&[]);
     for (ts, value) in &times {
         ctl(&third, &pair.restore(&ts.0.to_string()));
