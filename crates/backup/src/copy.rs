@@ -33,13 +33,15 @@ pub struct Copied {
     pub bytes: u64,
     /// The data files that the target already had.
     pub resumed_files: u64,
-    /// The finished backups that the copy lacks, each with the reason.
+    /// The finished backups and the segments of logs that the copy lacks, each with the reason.
     pub omitted: Vec<String>,
     pub warnings: Vec<String>,
 }
 
 struct Copier<'a> {
     copied: RefCell<Copied>,
+    /// The IDs of the backups that were left out while copying.
+    damaged: RefCell<Vec<String>>,
     progress: RefCell<Progress>,
     report: Report<'a>,
 }
@@ -69,6 +71,7 @@ pub async fn copy(from: &Location, to: &Location, report: Report<'_>) -> Result<
             omitted: entries.iter().filter_map(|entry| omission(entry)).collect(),
             ..Copied::default()
         }),
+        damaged: RefCell::default(),
         progress: RefCell::new(Progress::start("copy", count_files(&catalogs, &backups), report)),
         report,
     };
@@ -189,14 +192,41 @@ impl Copier<'_> {
                 handover.write(&to).await?;
             }
         }
-        for entry in catalog.backups.iter().filter(|entry| entry.restorable_header().is_some()) {
-            self.copy_backup(entry, &place(&entry.location)?).await?;
-            self.copied.borrow_mut().backups += 1;
+        let mut copied = Vec::new();
+        for entry in &catalog.backups {
+            let Some(header) = entry.restorable_header() else { continue };
+            if header
+                .base
+                .as_ref()
+                .is_some_and(|base| self.damaged.borrow().contains(&base.id))
+            {
+                self.omit(&entry.location, "its base was left out");
+            } else if self.unless_damaged(&entry.location, self.copy_backup(entry, &place(&entry.location)?).await)? {
+                self.copied.borrow_mut().backups += 1;
+                copied.push(entry);
+                continue;
+            }
+            self.damaged.borrow_mut().push(header.id.clone());
         }
         if let Some(log) = &catalog.log {
-            self.copy_log(log, &catalog.backups, &to).await?;
+            self.copy_log(log, &copied, &to).await?;
         }
         Ok(())
+    }
+
+    /// Returns false if `outcome` shows a damaged file in `location`, which must not keep the rest from being copied.
+    fn unless_damaged(&self, location: &Location, outcome: Result<()>) -> Result<bool> {
+        match outcome {
+            Err(error @ Error::File { .. }) if error.is_bad_backup() => {
+                self.omit(location, &error.to_string());
+                Ok(false)
+            }
+            outcome => outcome.map(|()| true),
+        }
+    }
+
+    fn omit(&self, location: &Location, reason: &str) {
+        self.copied.borrow_mut().omitted.push(format!("{location}: {reason}"));
     }
 
     async fn copy_backup(&self, entry: &Entry, to: &Directory) -> Result<()> {
@@ -221,7 +251,7 @@ impl Copier<'_> {
     }
 
     /// Copies the part of the log from its oldest base on.
-    async fn copy_log(&self, log: &Log, backups: &[Entry], parent: &Directory) -> Result<()> {
+    async fn copy_log(&self, log: &Log, backups: &[&Entry], parent: &Directory) -> Result<()> {
         let bases = backups.iter().filter(|base| log.window(base).is_some());
         let reaches = Vec::from_iter(bases.filter_map(|base| log.reaches(base.restorable_header()?)));
         if reaches.is_empty() {
@@ -257,7 +287,11 @@ impl Copier<'_> {
             for marker in track.files.names().filter(|name| name.ends_with(STANDBY_SUFFIX)) {
                 target.0.create_message(&marker, &LogSegment::default()).await?;
             }
-            let copies = stream::iter(&segments).map(|name| self.copy_segment(track, name, &target));
+            let copies = stream::iter(&segments).map(async |name| {
+                let part = track.directory.location.join(&name.to_string());
+                self.unless_damaged(&part, self.copy_segment(track, name, &target).await)
+                    .map(drop)
+            });
             copies.buffered(FILES_AT_ONCE).try_collect::<()>().await?;
             copied.push(segments);
         }

@@ -28,6 +28,7 @@ Examples:
   ferrite ctl keyspace remove shop --yes
   ferrite ctl keyspace undelete shop           within 24 hours";
 
+const GRACE_SECONDS: u64 = 24 * 3600;
 const PRIORITIES: [(&str, Priority); 3] = [("low", Priority::Low), ("medium", Priority::Medium), ("high", Priority::High)];
 
 /// List, create, limit, disable, remove or undelete keyspaces (API V2).
@@ -81,9 +82,9 @@ enum Action {
         /// Confirm the removal.
         #[arg(long, required = true)]
         yes: bool,
-        /// How long `keyspace undelete` can bring it back. The cluster's downtime does not count.
-        #[arg(long, value_name = "SPAN", default_value = "24h", value_parser = str::parse::<TimeSpan>)]
-        grace: TimeSpan,
+        /// How long `keyspace undelete` can bring it back. The cluster's downtime does not count [default: 24h].
+        #[arg(long, value_name = "SPAN", value_parser = str::parse::<TimeSpan>)]
+        grace: Option<TimeSpan>,
         /// Erase it at once, so that only a backup can bring it back.
         #[arg(long, conflicts_with = "grace")]
         erase_now: bool,
@@ -119,7 +120,7 @@ pub async fn run(args: &Args, out: &mut Output<impl Write>, keyspace: &KeyspaceA
         Action::Enable { name } => _ = set_state(args, name, KeyspaceState::Enabled).await?,
         Action::Remove {
             name, grace, erase_now, ..
-        } => remove(args, name, (!erase_now).then_some(*grace)).await?,
+        } => remove(args, name, *grace, *erase_now).await?,
         Action::Undelete { name } => undelete(args, name).await?,
     }
     Ok(true)
@@ -185,7 +186,7 @@ async fn set_state(args: &Args, name: &str, state: KeyspaceState) -> anyhow::Res
     Ok(!link.is_node_cut_off)
 }
 
-async fn remove(args: &Args, name: &str, grace: Option<TimeSpan>) -> anyhow::Result<()> {
+async fn remove(args: &Args, name: &str, grace: Option<TimeSpan>, erases_now: bool) -> anyhow::Result<()> {
     let mut link = Link::connect(args).await?;
     let keyspace = link.keyspace(name).await?;
     ensure!(
@@ -193,10 +194,13 @@ async fn remove(args: &Args, name: &str, grace: Option<TimeSpan>) -> anyhow::Res
         "keyspace `{0}` is enabled: run `ferrite ctl keyspace disable {0}` first, and check that nothing needs it",
         keyspace.name
     );
-    if let Some(grace) = grace.filter(|_| keyspace.state() == KeyspaceState::Disabled) {
-        let (keyspace, grace_seconds) = (keyspace.id, grace.0.as_secs());
-        link.change(Kind::RemoveKeyspace(RemoveKeyspace { keyspace, grace_seconds }))
-            .await?;
+    if !erases_now && keyspace.state() == KeyspaceState::Disabled {
+        // A repetition keeps the period that was chosen before.
+        if grace.is_some() || keyspace.erase_seconds().is_none() {
+            let (keyspace, grace_seconds) = (keyspace.id, grace.map_or(GRACE_SECONDS, |grace| grace.0.as_secs()));
+            link.change(Kind::RemoveKeyspace(RemoveKeyspace { keyspace, grace_seconds }))
+                .await?;
+        }
         if let Some(time) = erase_time(&link.keyspace(name).await?) {
             eprintln!("the data is erased after {time}; until then, `ferrite ctl keyspace undelete {name}` brings it back");
         }

@@ -81,7 +81,8 @@ impl Metadata {
             // The stores would destroy the restored data.
             if is_removed(existing) && self.keyspaces.iter().any(|own| own.id == existing.id) {
                 return Err(Error::Incompatible(format!(
-                    "the cluster has deleted keyspace {:?} (id {}): restore it with --into-keyspace, or into another cluster",
+                    "the cluster has deleted keyspace {:?} (id {}): restore it with --into-keyspace or into another cluster, or \
+                     leave it out with --except-keyspace",
                     existing.name, existing.id
                 )));
             }

@@ -246,6 +246,9 @@ impl<'a> Series<'a> {
                 header.snapshot_ts, entry.location
             );
         }
+        if self.catalog.succession.is_some() {
+            text += "; `ferrite ctl backup list` also has the windows of the other primaries";
+        }
         for other in catalogs[1..].iter().filter(|other| self.index == 0 && other.log.is_some()) {
             text += &format!("; {} has another log", other.location());
         }

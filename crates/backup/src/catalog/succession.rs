@@ -188,7 +188,10 @@ impl Catalog {
             return Ok(target);
         };
         let asked = self.ts_of(target);
-        let next = succession.handovers.iter().find(|handover| handover.ts > asked);
+        let (past, future) = succession
+            .handovers
+            .split_at(succession.handovers.partition_point(|it| it.ts <= asked));
+        let next = future.first();
         let window = log.windows(&self.backups).into_iter().rfind(|window| window.from <= asked);
         let ts = window.map_or(asked, |window| asked.min(window.to));
         let found = gaps::preventing(log.gaps(ts).await?, &log.header.spans);
@@ -196,7 +199,10 @@ impl Catalog {
         if next.is_none_or(|next| next.subdirectory == succession.subdirectory) || !found.iter().any(is_fenced) {
             return Ok(target);
         }
-        Ok(Target::Ts(log.last_outside_gaps(ts, &log.header.spans).await?))
+        let before = log.last_outside_gaps(ts, &log.header.spans).await?;
+        // The fence may be that of an earlier time as the primary.
+        let is_since_handover = past.last().is_none_or(|handover| handover.ts <= before);
+        Ok(if is_since_handover { Target::Ts(before) } else { target })
     }
 
     /// Returns `None` if the directory has no finished backup.

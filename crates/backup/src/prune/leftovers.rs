@@ -23,11 +23,8 @@ pub fn is_note(name: &str) -> bool {
 /// Empties the directories that have only notes, because their backup is gone.
 async fn delete_notes(plan: &Plan) -> Result<()> {
     for directory in catalog::candidates(&plan.directory).await? {
-        let is_known = plan
-            .decisions
-            .iter()
-            .any(|decision| decision.entry.location == directory.location);
-        if is_known || directory.is_link().await {
+        let mut kept = plan.decisions.iter().filter(|decision| decision.is_kept());
+        if kept.any(|decision| decision.entry.location == directory.location) || directory.is_link().await {
             continue;
         }
         let listing = directory.list().await?;

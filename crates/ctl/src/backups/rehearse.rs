@@ -3,7 +3,7 @@
 use std::io::Write;
 use std::path::PathBuf;
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use backup::log::Target;
 use base::ByteSize;
 use recovery::rehearsal::{LocalStage, Rehearsal};
@@ -49,6 +49,10 @@ pub async fn run(global: &Args, out: &mut Output<impl Write>, args: &RehearseArg
         report: &progress_bars(),
     };
     let done = rehearsal.run().await?;
+    ensure!(
+        done.pairs > 0,
+        "{from} has none of the selected keys at that time; check --keyspace and the key range"
+    );
     if let Some(reason) = &done.uncompared {
         warn(&format!("some keys were restored but not compared, because {reason}"));
     }

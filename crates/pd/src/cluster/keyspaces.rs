@@ -126,7 +126,7 @@ impl Keyspaces {
         Ok(keyspace.clone())
     }
 
-    /// Starts the grace period of a disabled keyspace, or changes its length. Returns the keyspace.
+    /// Starts the grace period of a disabled keyspace. Another length starts it again. Returns the keyspace.
     pub fn remove(&mut self, id: u32, grace_seconds: u64, now_seconds: u64) -> Result<KeyspaceMeta, Error> {
         let keyspace = self.get(id)?;
         if keyspace.state() != KeyspaceState::Disabled {
@@ -159,7 +159,7 @@ impl Keyspaces {
             check_config(&config)
         };
         checked.map_err(|reason| Error::Invalid { reason })?;
-        if config.contains_key(GRACE) && !keyspace.config.contains_key(GRACE) {
+        if config.contains_key(GRACE) && config.get(GRACE) != keyspace.config.get(GRACE) {
             keyspace.state_changed_at = i64::try_from(now_seconds).unwrap_or_default();
         }
         keyspace.config = config;
@@ -286,7 +286,7 @@ mod tests {
     }
 
     #[test]
-    fn a_grace_period_counts_from_the_removal_and_ends_for_good_when_the_keyspace_is_enabled() {
+    fn a_grace_period_counts_from_the_removal_and_ends_when_the_keyspace_is_enabled() {
         let mut keyspaces = Keyspaces::default();
         let id = keyspaces.create(&named("shop")).unwrap().id;
         assert!(keyspaces.remove(id, 50, 5).is_err());
@@ -294,6 +294,7 @@ mod tests {
         for now in [100, 120] {
             assert_eq!(keyspaces.remove(id, 50, now).unwrap().erase_seconds(), Some(150));
         }
+        assert_eq!(keyspaces.remove(id, 10, 125).unwrap().erase_seconds(), Some(135));
         let taken = keyspaces.create(&named("shop")).unwrap_err().to_string();
         assert!(taken.contains("keyspace undelete shop"), "{taken}");
         for state in [KeyspaceState::Enabled, KeyspaceState::Disabled] {

@@ -33,6 +33,8 @@ use crate::transfer::{Client, Context, Dataset, Error, Notice, Notify, Result, k
 use crate::{Cluster, Selection, Site, breaks, migrate};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// A working follower catches up sooner.
+const SILENCE_MAX: Duration = Duration::from_secs(5);
 
 /// Fences the source, waits for its last write, and promotes its standbys.
 pub struct Switchover<'a> {
@@ -301,6 +303,7 @@ impl Session<'_> {
     /// Returns the standby's state once its recovery point has reached the source's timestamp `goal`.
     async fn wait_until(&self, part: &Part, goal: Ts) -> Result<StandbyCheckpoint> {
         let (wait, started) = (self.job.wait, runtime::now());
+        let mut notice = Some(Notice::AwaitingStandby { wait });
         loop {
             let jobs = begun_jobs(&self.target).await?;
             let state =
@@ -314,6 +317,9 @@ impl Session<'_> {
                     keys: Coverage::of(self.target.api(), std::slice::from_ref(&part.span)),
                     wait,
                 });
+            }
+            if let Some(notice) = notice.take_if(|_| runtime::now().since(started) >= SILENCE_MAX) {
+                (self.job.notify)(notice);
             }
             runtime::sleep(POLL_INTERVAL).await;
         }

@@ -1,6 +1,7 @@
 //! [`Notice`]: what the operator of a transfer or a standby should know.
 
 use std::fmt;
+use std::time::Duration;
 
 use backup::{Coverage, Progress};
 
@@ -105,6 +106,9 @@ pub enum Notice {
         name: String,
         missing_destination: Option<String>,
     },
+    AwaitingStandby {
+        wait: Duration,
+    },
     SourceGcNotReleased {
         error: String,
     },
@@ -207,6 +211,11 @@ impl fmt::Display for Notice {
                 ),
             },
             Notice::ScheduleRemoved { name } => write!(f, "removed schedule {name}"),
+            Notice::AwaitingStandby { wait } => write!(
+                f,
+                "waiting up to {} for the standby to catch up; `ferrite ctl status` shows what holds it up",
+                base::TimeSpan(*wait)
+            ),
             Notice::SourceGcNotReleased { error } => write!(
                 f,
                 "warning: the source's GC may wait for the standby for another day: {error}"

@@ -22,7 +22,7 @@ use test_cluster::{Cluster, Host, Launch, Node, Part, TIMEOUT, ferrite};
 /// The previous release, whose forms are recorded.
 const PREVIOUS: &str = "0.6.0";
 /// The argument of `env` with which a debug build creates a cluster one level below its own.
-const AT_PREVIOUS_LEVEL: &str = "FERRITE_TEST_PREVIOUS_LEVEL=1";
+pub const AT_PREVIOUS_LEVEL: &str = "FERRITE_TEST_PREVIOUS_LEVEL=1";
 
 fn has_release() -> bool {
     std::env::var_os("FERRITE_RELEASED").is_some()

@@ -48,14 +48,23 @@ impl Group<'_> {
     }
 
     /// A supervisor may restart this command after a failover. Even --yes must not overwrite the new primary.
-    async fn check_not_promoted(&self, route: &Route) -> Result<()> {
-        let promotions = lease::promotions(self.connections, std::slice::from_ref(&route.span)).await?;
-        if let Some(promotion) = promotions.iter().find(|promotion| !is_unrelated(route, promotion)) {
-            return Err(Error::Promoted {
-                id: promotion.id.clone(),
-            });
+    ///
+    /// Returns the promotions that no longer count, because a failover has since made the source the primary.
+    async fn check_not_promoted(&self, route: &Route) -> Result<Vec<Job>> {
+        let mut promotions = lease::promotions(self.connections, std::slice::from_ref(&route.span)).await?;
+        promotions.retain(|promotion| !is_unrelated(route, promotion));
+        if promotions.is_empty() {
+            return Ok(promotions);
         }
-        Ok(())
+        let followed_until = followed_until(route).await;
+        let is_superseded = |promotion: &Job| {
+            let point = promotion.work.standby().filter(|_| is_finished(promotion));
+            promotion.spans == std::slice::from_ref(&route.span) && point.is_some_and(|own| Ts(own.target_ts) < followed_until)
+        };
+        match promotions.iter().find(|promotion| !is_superseded(promotion)) {
+            Some(Job { id, .. }) => Err(Error::Promoted { id: id.clone() }),
+            None => Ok(promotions),
+        }
     }
 }
 
@@ -63,16 +72,17 @@ impl Session<'_> {
     pub(super) async fn begin(&self) -> Result<()> {
         let predecessors = self.lease.predecessors().await?;
         let successor = successor(self.route, &predecessors).await?;
-        if successor.is_none() {
-            self.group.check_not_promoted(self.route).await?;
-        }
+        let superseded = match successor {
+            None => self.group.check_not_promoted(self.route).await?,
+            Some(_) => lease::promotions(self.connections, std::slice::from_ref(&self.route.span)).await?,
+        };
         if let Some(resumed) = self.route.find_checkpoint(&predecessors) {
             let since = source_clock::describe(self.route.from.pd(), Ts(resumed.applied_ts)).await;
             self.notify(Notice::Resuming { since });
             self.update(|state| *state = resumed);
         } else {
             check_no_other_standby(predecessors)?;
-            self.create(successor).await?;
+            self.create(successor, &superseded).await?;
         }
         let link = StandbyLink {
             endpoints: self.group.source.endpoints.clone(),
@@ -84,7 +94,7 @@ impl Session<'_> {
         Ok(self.lease.begin().await?)
     }
 
-    async fn create(&self, successor: Option<StandbyCheckpoint>) -> Result<()> {
+    async fn create(&self, successor: Option<StandbyCheckpoint>, superseded: &[Job]) -> Result<()> {
         let Group { options, notify, .. } = *self.group;
         let Route { from, to, range, .. } = self.route;
         Origin::new(to, range).check_no_open_restore().await?;
@@ -116,10 +126,10 @@ impl Session<'_> {
             () = self.stop.requested() => return Err(Error::StoppedBeforeStart),
         }
         self.restart_copy().await?;
-        let Some(promoted) = successor else { return Ok(()) };
-        for earlier in lease::promotions(self.connections, std::slice::from_ref(&self.route.span)).await? {
-            lease::forget(self.connections, &earlier).await?;
+        for promotion in superseded {
+            lease::forget(self.connections, promotion).await?;
         }
+        let Some(promoted) = successor else { return Ok(()) };
         // The keys still equal the source's at its promotion, so they have a recovery point during the copy.
         let target_ts = if to.is_txn() { now.0 } else { 0 };
         self.update(|state| {
@@ -143,14 +153,28 @@ impl Session<'_> {
 /// Returns true if the route brings one keyspace into a cluster that was promoted as a whole, and not from its old primary. That
 /// must not cost the other keyspaces the protection of the promotion's record.
 fn is_unrelated(route: &Route, promotion: &Job) -> bool {
-    let is_finished = promotion.ended_ms > 0 && promotion.error.is_empty();
-    is_finished
+    is_finished(promotion)
         && route.to.keyspace_id.is_some()
         && Coverage::of(ApiVersion::V2, &promotion.spans) == Coverage::default()
         && promotion
             .work
             .standby()
             .is_none_or(|state| state.source_cluster_id != route.from.pd().cluster_id())
+}
+
+fn is_finished(promotion: &Job) -> bool {
+    promotion.ended_ms > 0 && promotion.error.is_empty()
+}
+
+/// Returns the target's timestamp up to which the source had followed it before it was promoted, or zero if that is unknown.
+async fn followed_until(route: &Route) -> Ts {
+    let Ok(survey) = Origin::new(&route.from, &route.range).survey().await else {
+        return Ts(0);
+    };
+    let of_target = survey.promotions().filter(|state| {
+        (state.source_cluster_id, state.source_keyspace_id) == (route.to.pd().cluster_id(), route.to.keyspace_id)
+    });
+    of_target.map(|state| Ts(state.source_ts)).max().unwrap_or_default()
 }
 
 /// Returns the source's promotion if the target's `jobs` show that it has switched over to that source. Following loses nothing

@@ -68,3 +68,20 @@ async fn an_interrupted_copy_resumes_and_replaces_no_other_backup() {
     must_succeed(&target, &["restore", "--from", &url, "--to-time", "latest"]);
     s3::must_be_equal(&cluster, &target).await;
 }
+
+#[tokio::test]
+async fn a_damaged_backup_is_left_out_with_its_increments() {
+    let (cluster, dir) = (Cluster::one(&[]), Backups::new());
+    let [old, increment, new, copy] = ["all/old", "all/increment", "all/new", "copy"].map(|name| dir.at(name));
+    Clients::of(&cluster).await.put_both("key", "value").await;
+    for options in [old.clone(), format!("{increment} --base {old}"), new] {
+        ctl(&cluster, &format!("backup create --to {options}"));
+    }
+    let file = &files(&old, ".data")[0];
+    std::fs::write(file, vec![0; std::fs::read(file).unwrap().len()]).unwrap();
+    let command = ["backup", "copy", &dir.at("all"), "--to", &copy];
+    must_fail(&cluster, &command, 1, "its base was left out");
+    let target = Cluster::one(&[]);
+    ctl(&target, &format!("restore --from {copy} --to-time latest"));
+    Clients::of(&target).await.must_both_be(&[("key", "value")]).await;
+}

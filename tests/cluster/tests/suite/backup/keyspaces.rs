@@ -314,10 +314,6 @@ async fn a_whole_cluster_switches_over_and_fails_back() {
         must_say(&east, &line, 2, expected);
     }
     let failback = format!("migrate {from_east} --all --follow");
-    for _ in ["txn", "raw"] {
-        must_say(&west, &failback, 2, "were promoted");
-        forget(&west, "promote");
-    }
     must_say(
         &west,
         &failback,

@@ -22,7 +22,15 @@ const ALL_BUT_THE_LAST_DOWNLOAD: usize = 4 * REGIONS - 1;
 #[ignore = "slow: a backup scenario on real clusters"]
 async fn a_resumed_restore_notices_changes_since_the_interruption() {
     let Some(s3) = S3::start().await else { return };
-    let (source, target, url) = (loaded_cluster().await, Cluster::one_short(&[]), s3.url(SECRET));
+    // Only until an upgrade is finished can clients write to the keys of an interrupted restore.
+    let mut launch = test_cluster::Launch::for_tests(&[]);
+    launch.has_short_timings = true;
+    launch
+        .wrapper
+        .extend(["env".into(), crate::upgrade::AT_PREVIOUS_LEVEL.into()]);
+    let mut target = launch.stopped(&[test_cluster::Part::Both]).unwrap();
+    target.start_all();
+    let (source, url) = (loaded_cluster().await, s3.url(SECRET));
     let (clients, restore) = (Clients::of(&target).await, ["restore", "--from", &url, "--yes"]);
     must_succeed(&source, &["backup", "create", "--to", &url]);
     let interrupt_and_change = async || {

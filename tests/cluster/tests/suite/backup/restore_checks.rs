@@ -61,7 +61,7 @@ async fn a_restore_counts_the_live_pairs_before_it_deletes() {
                 &cluster,
                 &[&restore[..], &["--prefix", prefix], extra].concat(),
                 2,
-                "--allow=empty",
+                "--allow empty",
             );
         }
     }

@@ -280,7 +280,7 @@ fn a_switchover_suspends_the_log_until_the_cluster_is_the_primary_again() {
     let (east, west, dir) = (Cluster::one_short(&[]), Cluster::one_short(&[]), Backups::new());
     let _agent = agent(&east, &dir, "a", &dir.at("far"));
     ctl(&east, "backup schedule create daily --to far --every 1d --continuous");
-    for (name, source, target, state) in [("b", &east, &west, "ok"), ("c", &west, &east, "log-suspended")] {
+    for (name, source, target, state) in [("b", &east, &west, "ok"), ("c", &west, &east, "follows-primary")] {
         let config = format!("[[sources]]\nname = 'other'\npd-addr = {:?}", source.endpoints());
         let _agent = Agent::start(name, dir.0.path(), &target.endpoints(), &config).unwrap();
         ctl(target, "standby start other");

@@ -132,6 +132,55 @@ async fn the_first_writes_after_a_switchover_are_in_no_gap() {
 
 #[tokio::test]
 #[ignore = "slow: a backup scenario on real clusters"]
+async fn a_time_in_a_gap_never_restores_an_earlier_fence_of_the_same_cluster() {
+    let pair = Pair::start();
+    let Pair { east, west, .. } = &pair;
+    write(east, "first").await;
+    switch_over(east, west);
+    ctl(east, "standby start other");
+    write(west, "second").await;
+    let clients = Clients::of(east).await;
+    switch_over(west, east);
+    // The base cannot show raw keys before this write.
+    clients.put_both("key", "third").await;
+    let ts = clients.txn.timestamp().await.unwrap();
+    ctl(west, "standby start other");
+    write(east, "third").await;
+    switch_over(east, west);
+    write(west, "fourth").await;
+    must_fail(
+        &Cluster::one(&[]),
+        &words(&pair.restore(&ts.0.to_string())),
+        2,
+        "outside the window",
+    );
+}
+
+#[tokio::test]
+#[ignore = "slow: a backup scenario on real clusters"]
+async fn a_lost_primary_that_was_once_promoted_returns_with_one_command() {
+    let pair = Pair::start();
+    let Pair { east, west, .. } = &pair;
+    switch_over(east, west);
+    ctl(east, "standby start other");
+    write(west, "both").await;
+    wait_for_text(east, "get key --txn --stale", "both");
+    ctl(east, "standby promote --force --yes");
+    Clients::of(west).await.put_both("key", "lost").await;
+    Clients::of(east).await.put_both("key", "kept").await;
+    // The new primary stays protected from the old one.
+    ctl(east, "standby start other --yes");
+    wait_for_text(east, "status", "were promoted");
+    ctl(east, "backup schedule remove standby --yes");
+
+    ctl(west, "standby start other --yes");
+    wait_for_text(west, "get key --txn --stale", "kept");
+    switch_over(east, west);
+    Clients::of(west).await.must_both_be(&[("key", "kept")]).await;
+}
+
+#[tokio::test]
+#[ignore = "slow: a backup scenario on real clusters"]
 async fn two_primaries_are_never_confused_and_the_old_one_returns_with_one_command() {
     let pair = Pair::start();
     let Pair { east, west, .. } = &pair;

@@ -36,7 +36,8 @@ async fn a_removed_keyspace_comes_back_until_its_grace_period_ends() {
     ctl(&cluster, "keyspace quota shop --rate 5000");
     ctl(&cluster, &format!("backup create --to {}", dir.at("full")));
     remove(&cluster, "shop", "");
-    remove(&cluster, "gone", " --grace 1s");
+    remove(&cluster, "gone", " --grace 2s");
+    ctl(&cluster, "keyspace remove gone --yes");
     wait_for_state(&cluster, "gone", "tombstone");
     must_fail(&cluster, &words("keyspace undelete gone"), 2, "was erased");
 
