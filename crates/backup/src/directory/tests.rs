@@ -66,7 +66,8 @@ async fn a_gcs_endpoint_needs_no_batch_requests() {
         key.path().display()
     );
     let directory = Directory::open(Location::parse(&url).unwrap()).unwrap();
-    directory.delete(&["one".to_owned(), "two".to_owned()]).await.unwrap();
+    let names = ["one", "two"].map(str::to_owned);
+    directory.delete_unconfirmed(&names).await.unwrap();
 }
 
 #[test]
