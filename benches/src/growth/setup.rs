@@ -210,11 +210,11 @@ impl Subject {
         .await
     }
 
-    /// Removes the few entries of the idle regions, as the removal of any keyspace does. Otherwise a purge copies them into blocks of
+    /// Removes the few entries of the idle regions, as the erasure of any keyspace does. Otherwise a purge copies them into blocks of
     /// up to 128 KiB, and reading one entry reads its whole block. That cost is limited, but would begin at another time in each
     /// cluster.
     async fn empty_logs(&self) -> Result<()> {
-        for line in ["create removed", "disable removed", "remove removed --yes"] {
+        for line in ["create removed", "disable removed", "remove removed --yes --erase-now"] {
             self.database.ctl(&format!("keyspace {line}")).await?;
         }
         poll("the erasure", TIMEOUT, async || {

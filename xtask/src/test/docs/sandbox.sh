@@ -42,7 +42,7 @@ systemctl() { echo "a page cannot use systemd; mark the block no-run" >&2; retur
 # only a limit, and gives the servers the same free space on every machine.
 mount -t tmpfs -o size=16G tmpfs /dev/shm
 shopt -s dotglob nullglob
-for _path in /etc /mnt /srv /tmp /var/backups /var/cache /var/lib /var/log; do
+for _path in /etc /mnt /srv /tmp /var/backups /var/cache /var/lib /var/log /var/tmp; do
   if [[ -d $_path ]]; then _make_private "$_path"; fi
 done
 shopt -u dotglob nullglob
