@@ -1,11 +1,14 @@
 //! The file system of a store: its free space, how much to evict to maintain a minimum, and creating files.
 
-use std::fs::{self, File};
+use std::fs::{DirBuilder, File};
 use std::io;
+use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
 use std::path::Path;
 use std::time::Duration;
 
 use base::MonoTime;
+
+use crate::private::{DIR_MODE, FILE_MODE};
 
 /// Deleted bytes appear as free space within this time, if at all. btrfs updates the figure every 30 seconds.
 const FREED_WITHIN: Duration = Duration::from_secs(60);
@@ -141,12 +144,22 @@ impl Shortage {
     }
 }
 
-/// Creates a file for reading and writing. Its directory is created again if it was deleted.
+/// Creates a file that only its owner can read and write. Its directory is created again if it was deleted.
 pub(crate) fn create_new(path: &Path) -> io::Result<File> {
-    let create = || File::options().read(true).write(true).create_new(true).open(path);
+    let create = || {
+        File::options()
+            .read(true)
+            .write(true)
+            .create_new(true)
+            .mode(FILE_MODE)
+            .open(path)
+    };
     match create() {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            match fs::create_dir(path.parent().expect("every file of a store is in a directory")) {
+            match DirBuilder::new()
+                .mode(DIR_MODE)
+                .create(path.parent().expect("every file of a store is in a directory"))
+            {
                 Err(error) if error.kind() != io::ErrorKind::AlreadyExists => Err(error),
                 _ => create(),
             }

@@ -184,7 +184,7 @@ impl Journal {
     /// Replays the journal in `dir` and starts a new log, or continues the last one if the disk has no space for a file. Calls
     /// `apply` for every record, oldest first. The blobs of a snapshot are unordered.
     pub(crate) fn open(dir: &Path, sync: SyncMode, usage: &Arc<Usage>, mut apply: impl FnMut(Record)) -> Result<Journal, Error> {
-        fs::create_dir_all(dir).map_err(Error::io("create the journal directory"))?;
+        crate::private::create_dir(dir).map_err(Error::io("create the journal directory"))?;
         let generations = read_all(dir, &mut apply).map_err(Error::io("read the journal"))?;
         let next = generations.last().map_or(0, |last| last + 1);
         let (generation, (file, len)) = match create(&log_path(dir, next)) {

@@ -19,6 +19,7 @@
 //! - A blob is served only if its content had the expected digest when it was written. If the machine stopped without
 //!   [`Store::close`], it is verified again first.
 //! - An upload is discarded as a duplicate only if the earlier blob's file still exists.
+//! - Other users of the machine cannot read blobs or the journal ([`private`]).
 //! - A blob stays readable for as long as a reader holds it.
 //! - The journal never refers to bytes that were not written first. It refers to deleted files only if the disk was full.
 
@@ -37,6 +38,7 @@ mod key;
 mod loan;
 mod marker;
 mod metrics;
+pub mod private;
 mod segments;
 mod spaces;
 mod spool;

@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 use std::fs::{self, File, OpenOptions};
 use std::io;
+use std::ops::Range;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -15,6 +16,7 @@ use parking_lot::Mutex;
 
 use crate::Error;
 use crate::disk::create_new;
+use crate::index::{Entry, Index, Place};
 use crate::journal::sync_dir;
 use crate::usage::Usage;
 
@@ -91,12 +93,45 @@ pub(crate) struct Segment {
     pub(crate) live: u64,
     /// The index slots of the blobs that were written here. A slot may have been reused for another blob since.
     pub(crate) slots: Vec<u32>,
+    /// The gaps that are known to be erased, in order.
+    pub(crate) erased: Vec<Range<u64>>,
+    erased_bytes: u64,
     writers: u32,
 }
 
 impl Segment {
     fn len(&self) -> u64 {
         self.file.len.load(Ordering::Acquire)
+    }
+
+    /// Returns true if anything is reading or writing the file.
+    pub(crate) fn is_in_use(&self) -> bool {
+        self.writers > 0 || Arc::strong_count(&self.file) > 1
+    }
+
+    /// Returns the live blobs of this segment, whose id is `id`, in the order of their offsets.
+    pub(crate) fn blobs(&self, id: u32, index: &Index) -> Vec<Entry> {
+        let here = |entry: &&Entry| matches!(entry.place(), Place::Segment(at, _) if at == id);
+        // A freed slot keeps its last entry, so check against the index.
+        let is_live = |entry: &&Entry| index.get(&entry.key).is_some_and(|live| live.place() == entry.place());
+        let entries = self.slots.iter().filter_map(|slot| index.at(*slot));
+        let mut live: Vec<Entry> = entries.filter(here).filter(is_live).copied().collect();
+        live.sort_by_key(|entry| entry.place().pack());
+        live.dedup_by_key(|entry| entry.place().pack());
+        live
+    }
+
+    /// Returns the ranges that no live blob occupies, in order.
+    pub(crate) fn gaps(&self, id: u32, index: &Index) -> Vec<Range<u64>> {
+        let (mut gaps, mut end) = (Vec::new(), 0);
+        for entry in self.blobs(id, index) {
+            let Place::Segment(_, offset) = entry.place() else { continue };
+            gaps.push(end..u64::from(offset));
+            end = u64::from(offset) + entry.stored;
+        }
+        gaps.push(end..self.len());
+        gaps.retain(|gap| !gap.is_empty());
+        gaps
     }
 }
 
@@ -114,7 +149,6 @@ impl Segments {
     /// Opens the segments listed in `live`, which must be sorted, and deletes all other files in `dir`. None of them is appended
     /// to. The next segment gets an id that no blob in the journal refers to.
     pub(crate) fn open(dir: &Path, bytes: u64, usage: &Arc<Usage>, live: &[u32]) -> io::Result<Segments> {
-        fs::create_dir_all(dir)?;
         let mut segments = Segments {
             dir: dir.to_owned(),
             bytes,
@@ -158,6 +192,8 @@ impl Segments {
                 file: Arc::new(file),
                 live: 0,
                 slots: Vec::new(),
+                erased: Vec::new(),
+                erased_bytes: 0,
                 writers: 0,
             },
         );
@@ -213,6 +249,21 @@ impl Segments {
 
     pub(crate) fn get(&self, id: u32) -> Option<&Segment> {
         self.all.get(&id)
+    }
+
+    /// Returns the segments that may have dead bytes which are not erased.
+    pub(crate) fn with_unerased_bytes(&self) -> Vec<u32> {
+        let has_some = |segment: &Segment| segment.len() - segment.live > segment.erased_bytes;
+        let found = self.all.iter().filter(|(_, segment)| has_some(segment));
+        found.map(|(id, _)| *id).collect()
+    }
+
+    /// Records the gaps of a segment that are erased.
+    pub(crate) fn set_erased(&mut self, id: u32, gaps: Vec<Range<u64>>) {
+        if let Some(segment) = self.all.get_mut(&id) {
+            segment.erased_bytes = gaps.iter().map(|gap| gap.end - gap.start).sum();
+            segment.erased = gaps;
+        }
     }
 
     /// Returns the dead bytes of all segments that can be compacted.

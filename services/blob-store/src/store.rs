@@ -1,8 +1,9 @@
 //! The store, which ties together the index, segments, files, journal and garbage collector under one lock.
 //!
-//! This module has the shared state. `lifecycle`, `read`, `write`, `durability` and `space` have the operations on it.
+//! This module has the shared state. `lifecycle`, `read`, `write`, `erase`, `durability` and `space` have the operations on it.
 
 mod durability;
+mod erase;
 mod lifecycle;
 mod read;
 mod space;

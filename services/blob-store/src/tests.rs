@@ -13,6 +13,7 @@ use super::*;
 
 mod deleted_files;
 mod eviction;
+mod privacy;
 mod small_disk;
 
 const SIZES: [usize; 12] = [

@@ -478,7 +478,7 @@ fn move_into(from: &Path, to: &Path, folder: &Path) -> io::Result<()> {
     // The collector deletes empty directories when the disk has no inodes left, possibly the one that was just created.
     for _ in 0..3 {
         match fs::rename(from, to) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => fs::create_dir_all(folder)?,
+            Err(error) if error.kind() == io::ErrorKind::NotFound => crate::private::create_dir(folder)?,
             other => return other,
         }
     }

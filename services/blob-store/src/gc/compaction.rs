@@ -27,14 +27,7 @@ pub(super) fn compact_segment(inner: &Inner, id: u32) -> Result<(), Error> {
         let Some(segment) = state.segments.get(id) else {
             return Ok(());
         };
-        let here = |entry: &&Entry| matches!(entry.place(), Place::Segment(at, _) if at == id);
-        // A freed slot keeps its last entry, so check against the index.
-        let is_live = |entry: &&Entry| state.index.get(&entry.key).is_some_and(|live| live.place() == entry.place());
-        let entries = segment.slots.iter().filter_map(|slot| state.index.at(*slot));
-        let mut live: Vec<Entry> = entries.filter(here).filter(is_live).copied().collect();
-        live.sort_by_key(|entry| entry.place().pack());
-        live.dedup_by_key(|entry| entry.place().pack());
-        (live, segment.file.clone())
+        (segment.blobs(id, &state.index), segment.file.clone())
     };
     let mut reservation = Reservation::none(&inner.usage);
     let bytes: u64 = live.iter().map(|entry| entry.stored + JOURNAL_COST).sum();

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::fs::{self, File, OpenOptions};
 use std::io;
+use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -22,7 +23,7 @@ use crate::marker::{self, End};
 use crate::segments::Segments;
 use crate::spaces::Spaces;
 use crate::usage::{Usage, file_cost};
-use crate::{Error, gc};
+use crate::{Error, gc, private};
 
 impl Store {
     /// Opens or creates the store in `config.dir`. It is ready immediately, without walking the blob directories.
@@ -32,8 +33,10 @@ impl Store {
     pub fn open(config: Config) -> Result<Store, Error> {
         config.check()?;
         let dir = &config.dir;
-        for sub in ["files", "tmp", "segments"] {
-            fs::create_dir_all(dir.join(sub)).map_err(Error::io("create the data directories"))?;
+        private::create_dir(dir).map_err(Error::io("create the data directory"))?;
+        for sub in ["files", "tmp", "segments", "journal"].map(|name| dir.join(name)) {
+            private::create_dir(&sub).map_err(Error::io("create the data directories"))?;
+            private::restrict(&sub).map_err(Error::io("restrict the data directories"))?;
         }
         let lock = lock(dir)?;
         // This comes first, because it may free the space that the following steps need.
@@ -212,7 +215,12 @@ fn segment_of(entry: &Entry) -> Option<u32> {
 
 fn lock(dir: &Path) -> Result<File, Error> {
     let path = dir.join("lock");
-    let file = OpenOptions::new().create(true).truncate(false).write(true).open(&path);
+    let file = OpenOptions::new()
+        .create(true)
+        .truncate(false)
+        .write(true)
+        .mode(private::FILE_MODE)
+        .open(&path);
     let file = file.map_err(Error::io("create the lock file"))?;
     let locked = rustix::fs::flock(&file, rustix::fs::FlockOperation::NonBlockingLockExclusive);
     match locked {
