@@ -6,6 +6,8 @@
 //! A purge is recorded as a timestamp, locally (`purges`) and in the cluster. It invalidates the results of all earlier downloads
 //! of that source. Revalidation does not make a download later, because an origin may answer 304 for a wrong image.
 //!
+//! The other servers of a cluster learn of a purge from its log, and each server erases the results from its disk (`upkeep`).
+//!
 //! A purge covers all spellings of its source, because it is also recorded under the canonical one.
 //!
 //! A withdrawal works like a purge. Clients can request any number of missing sources, however, so it is only kept in memory unless
@@ -15,6 +17,7 @@ mod disk;
 mod memory;
 mod purges;
 mod shared;
+mod upkeep;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,6 +27,8 @@ use blob_store::Key;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
+use tokio::sync::Notify;
+use tokio_util::sync::CancellationToken;
 
 use crate::config::CacheConfig;
 use crate::format::Format;
@@ -102,7 +107,11 @@ pub struct Cache {
     memory: Memory,
     disk: Option<Arc<Disk>>,
     shared: Option<Shared>,
-    purges: Purges,
+    purges: Arc<Purges>,
+    /// Wakes the task that erases purged results from the disk.
+    wake_eraser: Notify,
+    /// Stops the tasks of `upkeep`.
+    stop: CancellationToken,
     /// The times of recent withdrawals, by the hash of the source.
     withdrawals: Mutex<quick_cache::unsync::Cache<Key, u64>>,
     /// The latest download among the results that were recently kept, by the hash of each name of their source.
@@ -130,15 +139,14 @@ impl Cache {
     /// Opens the configured tiers.
     pub fn open(config: &CacheConfig, identities: Identities, shared: Option<Shared>) -> anyhow::Result<Cache> {
         let disk = Disk::open(config).context("open the cache on disk")?;
-        let purges = match &disk {
-            Some(_) => Purges::open(&config.dir.join("purges")).context("open the list of purges")?,
-            None => Purges::default(),
-        };
+        let purges = disk.as_ref().map(|disk| disk.purges.clone()).unwrap_or_default();
         Ok(Cache {
             memory: Memory::new(config.memory_max.0),
             disk,
             shared,
             purges,
+            wake_eraser: Notify::new(),
+            stop: CancellationToken::new(),
             withdrawals: Mutex::new(quick_cache::unsync::Cache::new(WITHDRAWALS_MAX)),
             downloads: Mutex::new(quick_cache::unsync::Cache::new(DOWNLOADS_MAX)),
             identities,
@@ -263,21 +271,34 @@ impl Cache {
 
     /// Invalidates all results of `source`, in any spelling. After an error, the purge must be repeated.
     pub async fn purge(self: &Arc<Self>, source: &str, now_ms: u64) -> anyhow::Result<Purged> {
-        let mut purged = Purged::default();
-        for name in self.identities.names(source) {
-            purged.on_server |= self.has_results(&name).await;
-            self.purges.purge(&name, now_ms);
+        let (mut purged, names) = (Purged::default(), self.identities.names(source));
+        for name in &names {
+            purged.on_server |= self.has_results(name).await;
         }
         // A full disk here must not keep the purge from the other servers.
-        let saved = self.save_purges(SAVE_WAIT_MAX).await;
+        let removed = self.remove_untagged().await;
+        names.iter().for_each(|name| self.purges.purge(name, now_ms));
+        let saved = self.save_purges(SAVE_WAIT_MAX).await.and(removed);
         if let Some(shared) = &self.shared {
             purged.in_cluster = shared.purge(source, now_ms).await.context("purge the cluster")?;
         }
         saved.map(|()| purged)
     }
 
+    /// Call it before a purge is applied, so that erasing the purged results also covers these.
+    async fn remove_untagged(&self) -> anyhow::Result<()> {
+        let Some(disk) = self.disk.as_ref().filter(|disk| disk.has_untagged()) else {
+            return Ok(());
+        };
+        let owner = disk.clone();
+        let removed = disk.run(SAVE_WAIT_MAX, move || owner.remove_untagged()).await;
+        removed.context("remove the results of an earlier release")
+    }
+
+    /// Makes the purges durable, and starts to erase their results.
     async fn save_purges(self: &Arc<Self>, wait_max: Duration) -> anyhow::Result<()> {
         let Some(disk) = &self.disk else { return Ok(()) };
+        self.wake_eraser.notify_one();
         let cache = self.clone();
         disk.run(wait_max, move || cache.purges.save())
             .await
@@ -303,6 +324,7 @@ impl Cache {
 
     /// Waits for pending disk writes and closes the disk tier.
     pub async fn close(self: Arc<Self>) -> anyhow::Result<()> {
+        self.stop.cancel();
         let Some(disk) = &self.disk else { return Ok(()) };
         let saved = self.save_purges(SAVE_WAIT_MAX).await;
         disk.close(SAVE_WAIT_MAX).await.context("close the cache on disk").and(saved)

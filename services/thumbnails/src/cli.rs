@@ -112,12 +112,12 @@ fn sign(file: Option<&Path>, url: &str) -> anyhow::Result<ExitCode> {
         "{}",
         config.environment_errors.join("\n")
     );
-    let signer = config.url.parser().map_err(anyhow::Error::msg)?.signer;
+    let signer = config.url.with_key_file()?.parser().map_err(anyhow::Error::msg)?.signer;
     anyhow::ensure!(url.starts_with('/'), "{url:?}: the path must start with a slash");
     let signature = signer.sign(url);
     anyhow::ensure!(
         !signature.is_empty(),
-        "no signing key: set url.keys and url.salts, or IMGPROXY_KEY and IMGPROXY_SALT"
+        "no signing key: set url.key-file, url.keys and url.salts, or IMGPROXY_KEY and IMGPROXY_SALT"
     );
     print(&format!("{}/{signature}{url}\n", config.server.path_prefix))
 }

@@ -2,6 +2,7 @@
 //! `docs/services/thumbnails/configuration.md` is generated from the doc comments here.
 
 mod imgproxy;
+mod key_file;
 mod validate;
 
 use std::collections::BTreeMap;
@@ -52,8 +53,8 @@ section! { "server",
         pub allowed_hosts: Vec<String> = Vec::new(),
         /// An additional listen address that serves only metrics. Empty: disabled. Fixed at start.
         pub metrics_addr: String = String::new(),
-        /// Token that image and `/info` requests must send as `Authorization: Bearer TOKEN`. Empty: none is required. Fixed at
-        /// start.
+        /// Token that image and `/info` requests must send as `Authorization: Bearer TOKEN`. Responses are then `private`, so
+        /// that shared caches do not store them. Empty: none is required. Fixed at start.
         pub secret: String = String::new(),
         /// Prefix of all paths on `addr`, such as `/images`. It is not signed. Fixed at start.
         pub path_prefix: String = String::new(),
@@ -69,11 +70,14 @@ section! { "url",
         pub keys: Vec<String> = Vec::new(),
         /// One salt for each key, in hexadecimal. Fixed at start.
         pub salts: Vec<String> = Vec::new(),
+        /// TOML file with `keys` and `salts`, used if `keys` is empty. If it is missing, the server creates it with a random key,
+        /// for its own user only. Fixed at start.
+        pub key_file: PathBuf = PathBuf::new(),
         /// Length of a signature in bytes. Range: 1 to 32. Fixed at start.
         pub signature_size: usize = 32,
         /// Strings that are accepted as the signature of any URL. Fixed at start.
         pub trusted_signatures: Vec<String> = Vec::new(),
-        /// Accept any signature if no keys are configured. Fixed at start.
+        /// Accept any signature if no keys are configured. The `raw` option then serves only images. Fixed at start.
         pub allow_unsigned: bool = false,
         /// Long names of the options that URLs may use. Empty: all. Fixed at start.
         pub allowed_options: Vec<String> = Vec::new(),
@@ -256,7 +260,8 @@ section! { "output",
         pub watermark_opacity: f64 = 1.0,
         /// `max-age` of responses, unless the origin's is passed through. Fixed at start.
         pub ttl: TimeSpan = TimeSpan::secs(365 * 24 * 3600),
-        /// Pass through the origin's `Cache-Control` and `Expires` headers. Fixed at start.
+        /// Pass through the origin's `Cache-Control` and `Expires` headers. If false, the origin can only restrict caching or
+        /// shorten `ttl`. Fixed at start.
         pub cache_control_passthrough: bool = true,
     }
 }
@@ -284,8 +289,8 @@ section! { "cache",
         pub dir: PathBuf = PathBuf::new(),
         /// Maximum size of the disk cache. Minimum: 16MiB. Fixed at start.
         pub disk_max: ByteSize = ByteSize::gib(1),
-        /// How long a result is served before its source is revalidated. A shorter `max-age` from the origin overrides it.
-        /// Fixed at start.
+        /// How long a result is served before its source is revalidated. A shorter `max-age` from the origin overrides it. A
+        /// local file is checked every second. Fixed at start.
         pub fresh: TimeSpan = TimeSpan::secs(3600),
     }
 }

@@ -22,6 +22,8 @@ pub enum Error {
     Picture(#[from] pipeline::Error),
     #[error("the bearer token in the Authorization header is missing or invalid")]
     Unauthorized,
+    #[error("the source is not an image, and the raw option serves other files only with a signature (url.keys)")]
+    UnsignedFile,
     /// The job queue is full. The client should retry.
     #[error("the queue is full; retry later")]
     Busy,
@@ -52,7 +54,9 @@ impl Error {
     pub fn status(&self) -> StatusCode {
         use pipeline::Error as Picture;
         match self {
-            Error::Url(UrlError::Signature | UrlError::SourceNotAllowed) | Error::Unauthorized => StatusCode::FORBIDDEN,
+            Error::Url(UrlError::Signature | UrlError::SourceNotAllowed) | Error::Unauthorized | Error::UnsignedFile => {
+                StatusCode::FORBIDDEN
+            }
             Error::Url(UrlError::Expired) => StatusCode::NOT_FOUND,
             Error::Url(_) => StatusCode::BAD_REQUEST,
             Error::Source(source) => source.status(),

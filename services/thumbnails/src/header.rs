@@ -163,6 +163,18 @@ pub fn sniff(bytes: &[u8]) -> Option<Format> {
     }
 }
 
+/// Returns false if a file that [`sniff`] takes for `format` only happens to start like one, such as a text that starts with
+/// "BMW".
+pub fn is_plausible(bytes: &[u8], format: Format) -> bool {
+    match format {
+        // The second header has at most 124 bytes.
+        Format::Bmp => matches!(bytes.get(14..18), Some([12..=124, 0, 0, 0])),
+        // The first icon has a reserved byte, and at most one colour plane.
+        Format::Ico => matches!(bytes.get(4..12), Some([1..=255, 0, _, _, _, 0 | 255, 0 | 1, 0])),
+        _ => true,
+    }
+}
+
 fn jpeg(bytes: &[u8], info: &mut Info) -> Option<()> {
     let mut reader = Reader::new(bytes);
     reader.take(2)?;

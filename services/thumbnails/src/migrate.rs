@@ -3,6 +3,8 @@
 //! A result's key hashes the settings and URL options as text. The functions here return the text that release 0.1.0 hashed, as
 //! long as everything that was added or changed since has its default.
 //!
+//! Up to 0.6.0, results on disk had keys that do not tell their source. [`UntaggedResults`] tracks those.
+//!
 //! The other old forms need no code of their own:
 //!
 //! | Form | Written by | How it is read |
@@ -10,6 +12,12 @@
 //! | A result without the identity of its source | Up to 0.3.0 | On disk, as one with an empty identity. In a cluster it is not read, but a purge deletes it |
 //! | A result on disk without a trace of its source | Up to 0.4.0 | A read writes the trace |
 //! | A list of purges with records at wrong offsets, after a failed write | 0.4.0 | As a damaged list, which purges all sources |
+//! | A result in a cluster under the hash of a spelling that is not canonical, or of an HTTP source without the identity of `[http]` | Up to 0.6.0 | It is not read, but a purge of that spelling deletes it |
+//! | A result of a local file without the time of its last change | Up to 0.6.0 | The file's modification time and length decide, until the result is revalidated |
+
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use blob_store::Store;
 
 use crate::config::{LimitsConfig, OutputConfig};
 use crate::url::options::Options;
@@ -24,6 +32,36 @@ const ADDED: [&str; 5] = [
 ];
 /// The default of `limits.result-side-max` in 0.1.0.
 const ORIGINAL_SIDE_MAX: u32 = 8_192;
+
+/// The space of the store that has the results without tags.
+const UNTAGGED_SPACE: &str = "results";
+
+/// The results on disk whose keys lack the tags of their source. A read moves one to its tagged key, and a purge removes the
+/// rest.
+pub(crate) struct UntaggedResults {
+    may_exist: AtomicBool,
+}
+
+impl UntaggedResults {
+    pub(crate) fn of(store: &Store) -> UntaggedResults {
+        let may_exist = store.stats().spaces.iter().any(|(name, ..)| name == UNTAGGED_SPACE);
+        UntaggedResults {
+            may_exist: AtomicBool::new(may_exist),
+        }
+    }
+
+    pub(crate) fn may_exist(&self) -> bool {
+        self.may_exist.load(Ordering::Acquire)
+    }
+
+    pub(crate) fn remove(&self, store: &Store) -> Result<(), blob_store::Error> {
+        if self.may_exist() {
+            store.purge(None, store.find_space(UNTAGGED_SPACE).as_slice())?;
+            self.may_exist.store(false, Ordering::Release);
+        }
+        Ok(())
+    }
+}
 
 pub(crate) fn output_text(output: &OutputConfig) -> Result<String, toml::ser::Error> {
     let defaults = toml::to_string(&OutputConfig::default())?;

@@ -28,7 +28,7 @@ use crate::metrics;
 use crate::pipeline::{Defaults, Estimate, Job, Output};
 use crate::pool::{Cancel, Pool, PoolError};
 use crate::rate::RateLimiter;
-use crate::source::{FetchOptions, Fetched, Sources, Validators};
+use crate::source::{Currency, FetchOptions, Fetched, Sources, Validators};
 use crate::truncated::is_truncated;
 use crate::url::options::Options;
 use crate::url::{ParsedUrl, UrlParser, sign};
@@ -169,6 +169,11 @@ impl Service {
         };
         let accepted = self.negotiation.accepted(request.headers(), &url.options);
         let (outcome, cached) = self.find(&url, accepted).await;
+        // A server with a key may have cached the result.
+        let outcome = outcome.and_then(|entry| {
+            self.check_servable(entry.head.format, &entry.bytes)?;
+            Ok(entry)
+        });
         let context = Context {
             options: &url.options,
             headers: request.headers(),
@@ -195,6 +200,14 @@ impl Service {
         self.server.secret.is_empty() || token().is_some_and(|token| sign::same(token, self.server.secret.as_bytes()))
     }
 
+    /// Without signatures, clients choose the source, and `raw` must not give them the other files that are beside the images.
+    fn check_servable(&self, format: Option<Format>, bytes: &[u8]) -> Result<(), Error> {
+        if self.parser.signer.is_open() && !format.is_some_and(|format| header::is_plausible(bytes, format)) {
+            return Err(Error::UnsignedFile);
+        }
+        Ok(())
+    }
+
     /// Returns the result from the cache, or from a job that started after the last purge.
     async fn find(self: &Arc<Self>, url: &ParsedUrl, accepted: Vec<Format>) -> (Outcome, Cached) {
         let (outcome, cached) = self.find_any(url, accepted.clone()).await;
@@ -208,10 +221,20 @@ impl Service {
     async fn find_any(self: &Arc<Self>, url: &ParsedUrl, accepted: Vec<Format>) -> (Outcome, Cached) {
         let key = self.keys.of(url, &accepted);
         let found = self.cached(key, &url.source).await;
+        let currency = match &found {
+            Some((entry, _)) => {
+                let head = &entry.head;
+                self.sources.currency(&url.source, &head.source, head.checked_ms).await
+            }
+            None => Currency::Unknown,
+        };
         let now = WallTime::now();
         let stale = match found {
+            // Not even a full queue is a reason to serve it.
+            Some(_) if currency == Currency::Outdated => None,
             Some((entry, tier)) if freshness::remaining(&entry.head, self.fresh, now).is_some() => {
-                return (Ok(entry), Cached::Hit(tier));
+                let is_current = currency == Currency::Current;
+                return (Ok(entry), if is_current { Cached::Hit(tier) } else { Cached::Stale });
             }
             // The lookup in the cluster has checked for purges already.
             Some((entry, Tier::Cluster)) => Some(entry),
@@ -221,7 +244,7 @@ impl Service {
             }
             None => None,
         };
-        let is_stale = stale.is_some();
+        let is_stale = stale.is_some() || currency == Currency::Outdated;
         let servable_stale = stale
             .clone()
             .filter(|entry| freshness::may_serve_stale(&entry.head, self.fresh, now));
@@ -346,6 +369,7 @@ impl Service {
                 output.bytes,
             )
         };
+        self.check_servable(format, &bytes)?;
         let etag = format!("\"{}\"", &Key::sha256(&bytes).to_string()[..32]);
         let head = Head {
             format,
@@ -417,6 +441,7 @@ impl Service {
             }
         }
         source.age = validators.age;
+        source.changed_ns = source.changed_ns.max(validators.changed_ns);
         self.store(key, address, entry)
     }
 

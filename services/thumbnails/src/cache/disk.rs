@@ -2,7 +2,12 @@
 //!
 //! Besides the results, the store has a *trace* of each source: the time at which it last got a result. A trace is used whenever
 //! one of those results is, so it is evicted after them.
+//!
+//! A result's key on disk ends with two *tags*: the start of the hashes of its source's spelling, and of the canonical spelling.
+//! One pass over the store's index thus finds the results of any number of purged sources.
 
+use std::collections::HashMap;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,11 +15,14 @@ use anyhow::Context as _;
 use base::WallTime;
 use blob_store::{Content, Key, Presence, SpaceId, Store};
 use chassis::threads::Threads;
+use parking_lot::RwLock;
 use tokio_util::task::TaskTracker;
 
+use super::purges::{self, Purges};
 use super::{Entry, decode, encode};
 use crate::config::CacheConfig;
 use crate::metrics;
+use crate::migrate::UntaggedResults;
 
 const THREADS: usize = 32;
 /// The limit on writes in flight. Further results are not stored.
@@ -22,7 +30,14 @@ const WRITES_MAX: usize = 256;
 /// How long a request for an image waits for the disk.
 pub const WAIT_MAX: Duration = Duration::from_secs(2);
 
+type Tag = [u8; 8];
+
 pub struct Disk {
+    pub dir: PathBuf,
+    pub purges: Arc<Purges>,
+    untagged: UntaggedResults,
+    /// Held for reading from when a write has found its result not purged until it is stored.
+    storing: RwLock<()>,
     store: Store,
     space: SpaceId,
     threads: Threads,
@@ -35,12 +50,17 @@ impl Disk {
         if config.dir.as_os_str().is_empty() {
             return Ok(None);
         }
+        blob_store::private::create_dir(&config.dir).context("create cache.dir")?;
         let mut options = blob_store::Config::new(config.dir.join("results"), config.disk_max.0);
         // The memory tier already holds the frequently read results, and image formats are already compressed.
         options.memory_max = 8 << 20;
         let store = Store::open(options)?;
         Ok(Some(Arc::new(Disk {
-            space: store.space("results")?,
+            dir: config.dir.clone(),
+            purges: Arc::new(Purges::open(&config.dir.join("purges")).context("open the list of purges")?),
+            untagged: UntaggedResults::of(&store),
+            storing: RwLock::default(),
+            space: store.space("tagged")?,
             store,
             threads: Threads::new("cache-disk", THREADS)?,
             writes: TaskTracker::new(),
@@ -49,7 +69,10 @@ impl Disk {
 
     /// Reads a result of the source with these `names`.
     pub async fn get(self: &Arc<Self>, key: Key, names: &[String]) -> Option<Entry> {
-        let entry = decode(self.read(key).await?.into())?;
+        let Some(bytes) = self.read(tagged(key, names)).await else {
+            return self.get_untagged(key, names).await;
+        };
+        let entry = decode(bytes.into())?;
         let traces = trace_keys(names);
         self.write(move |disk| {
             // A trace can be missing although its source has results.
@@ -60,13 +83,73 @@ impl Disk {
         Some(entry)
     }
 
+    /// Reads a result that is stored under its plain key, and moves it to where a purge finds it.
+    async fn get_untagged(self: &Arc<Self>, key: Key, names: &[String]) -> Option<Entry> {
+        if !self.untagged.may_exist() {
+            return None;
+        }
+        let entry = decode(self.read(key).await?.into())?;
+        let (moved, names) = (entry.clone(), names.to_vec());
+        self.write(move |disk| {
+            disk.store_result(key, &names, &moved, false)?;
+            disk.store.remove(&key).map(drop)
+        });
+        Some(entry)
+    }
+
     /// Stores a result of the source with these `names`, in the background.
     pub fn put(self: &Arc<Self>, key: Key, names: &[String], entry: Arc<Entry>) {
-        let traces = trace_keys(names);
-        self.write(move |disk| {
-            traces.into_iter().try_for_each(|trace| disk.put_trace(trace))?;
-            disk.store.put(key, Content::Named, disk.space, &encode(&entry))
-        });
+        let names = names.to_vec();
+        self.write(move |disk| disk.store_result(key, &names, &entry, true));
+    }
+
+    fn store_result(&self, key: Key, names: &[String], entry: &Entry, replaces: bool) -> Result<(), blob_store::Error> {
+        let (_storing, key) = (self.storing.read(), tagged(key, names));
+        let is_purged = |name: &String| entry.head.downloaded_ms() <= self.purges.time(name);
+        if names.iter().any(is_purged) || (!replaces && self.store.peek(&key) != Presence::Absent) {
+            return Ok(());
+        }
+        trace_keys(names).into_iter().try_for_each(|trace| self.put_trace(trace))?;
+        self.store.put(key, Content::Named, self.space, &encode(entry))
+    }
+
+    pub fn has_untagged(&self) -> bool {
+        self.untagged.may_exist()
+    }
+
+    /// Removes the results whose source is unknown, because any of them may be of a purged one. It blocks.
+    pub fn remove_untagged(&self) -> Result<(), blob_store::Error> {
+        self.untagged.remove(&self.store)
+    }
+
+    /// Erases the results of the purged sources from the disk. Returns false if it must be called again. It blocks.
+    pub fn erase_purged(&self) -> Result<bool, blob_store::Error> {
+        let unerased = self.purges.unerased();
+        if unerased.is_empty() {
+            return Ok(true);
+        }
+        // The writes that begin from now on see these purges.
+        drop(self.storing.write());
+        let times: HashMap<Tag, u64> = unerased.iter().map(|(name, time_ms)| (tag(name), *time_ms)).collect();
+        let purged_ms = |key: &Key| {
+            let tags = key.0[16..].as_chunks::<8>().0;
+            tags.iter().filter_map(|tag| times.get(tag).copied()).max()
+        };
+        for key in self.store.keys(|key| purged_ms(key).is_some()) {
+            // A result that was rendered after the purge stays. One that cannot be read goes.
+            let bytes = self.store.look(&key).ok().flatten().and_then(|blob| blob.read_all().ok());
+            let downloaded_ms = bytes
+                .and_then(|bytes| decode(bytes.into()))
+                .map(|entry| entry.head.downloaded_ms());
+            if downloaded_ms <= purged_ms(&key) {
+                self.store.remove(&key)?;
+            }
+        }
+        let is_done = self.store.erase_removed()?;
+        if is_done {
+            self.purges.set_erased(&unerased);
+        }
+        Ok(is_done)
     }
 
     /// Returns when a result of the source called `name` was last stored, in Unix milliseconds.
@@ -89,11 +172,15 @@ impl Disk {
     }
 
     /// Waits up to `wait_max` for the writes in flight, and as long again to close the store.
-    pub async fn close(&self, wait_max: Duration) -> anyhow::Result<()> {
+    pub async fn close(self: &Arc<Self>, wait_max: Duration) -> anyhow::Result<()> {
         self.writes.close();
         let _in_time = tokio::time::timeout(wait_max, self.writes.wait()).await;
-        let store = self.store.clone();
-        self.run(wait_max, move || store.close()).await
+        let disk = self.clone();
+        let close = move || {
+            let _repeated_at_the_next_start = disk.erase_purged();
+            disk.store.close()
+        };
+        self.run(wait_max, close).await
     }
 
     async fn read(&self, key: Key) -> Option<Vec<u8>> {
@@ -124,6 +211,18 @@ impl Disk {
         self.store
             .put(key, Content::Named, self.space, &WallTime::now().0.to_be_bytes())
     }
+}
+
+/// Returns the key on disk of a result of the source with these `names`, of which the last is canonical.
+fn tagged(mut key: Key, names: &[String]) -> Key {
+    for (at, name) in [(16, names.first()), (24, names.last())] {
+        key.0[at..at + 8].copy_from_slice(&tag(&purges::name(name.expect("a source has a name"))));
+    }
+    key
+}
+
+fn tag(name: &purges::Name) -> Tag {
+    *name.first_chunk().expect("a name is longer than a tag")
 }
 
 fn trace_key(name: &str) -> Key {

@@ -3,15 +3,16 @@
 //! Each record has 24 bytes: the first 16 bytes of the SHA-256 of the source URL, and the time in milliseconds since the Unix
 //! epoch (little-endian). The latest time of a source wins. A record truncated by a crash is ignored.
 //!
-//! A purge applies at once, and is saved in a second step. Lookups therefore never wait for the disk.
+//! A purge applies at once, and is saved in a second step. Lookups therefore never wait for the disk. In a third step, `disk`
+//! erases its results.
 
 use std::collections::HashMap;
 use std::fs::{File, OpenOptions};
 use std::io::Read as _;
-use std::os::unix::fs::FileExt as _;
+use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
 use std::path::Path;
 
-use blob_store::Key;
+use blob_store::{Key, private};
 use parking_lot::Mutex;
 
 const RECORD: usize = 24;
@@ -19,6 +20,9 @@ const RECORD: usize = 24;
 const SOURCES_MAX: usize = 100_000;
 /// No real time is later.
 const TIME_MS_MAX: u64 = 1 << 44;
+
+/// The hash that stands for a source.
+pub type Name = [u8; 16];
 
 /// The purge times, in memory and on disk.
 #[derive(Default)]
@@ -36,28 +40,29 @@ struct Log {
 
 #[derive(Default)]
 struct State {
-    times: HashMap<[u8; 16], u64>,
+    times: HashMap<Name, u64>,
     /// Results up to this time are invalid, regardless of their source.
     all: u64,
     /// The records that the log lacks.
-    unsaved: HashMap<[u8; 16], u64>,
+    unsaved: HashMap<Name, u64>,
+    /// The purges whose results may still be on disk.
+    unerased: HashMap<Name, u64>,
 }
 
 /// The record key of a purge that applies to all sources.
-const ALL: [u8; 16] = [0; 16];
+const ALL: Name = [0; 16];
 
 impl Purges {
     /// Opens the log and replays its records.
     pub fn open(path: &Path) -> std::io::Result<Purges> {
         let mut bytes = Vec::new();
-        if let Some(folder) = path.parent() {
-            std::fs::create_dir_all(folder)?;
-        }
+        private::restrict(path)?;
         let mut file = OpenOptions::new()
             .create(true)
             .truncate(false)
             .read(true)
             .write(true)
+            .mode(private::FILE_MODE)
             .open(path)?;
         if let Some(folder) = path.parent() {
             File::open(folder)?.sync_all()?;
@@ -80,6 +85,8 @@ impl Purges {
             len += RECORD as u64;
         }
         file.set_len(len)?;
+        // The previous process may have stopped before it erased them.
+        state.unerased = state.times.clone();
         Ok(Purges {
             state: Mutex::new(state),
             log: Some(Mutex::new(Log { file, len })),
@@ -97,8 +104,37 @@ impl Purges {
 
     /// Applies a purge. It outlasts the process once [`Purges::save`] has succeeded.
     pub fn purge(&self, source: &str, time_ms: u64) {
+        self.add(&mut self.state.lock(), name(source), time_ms);
+    }
+
+    /// Applies the purge of another server, unless it is known or its time is impossible. Returns true if it was new.
+    pub fn adopt(&self, source: Name, time_ms: u64) -> bool {
         let mut state = self.state.lock();
-        state.add(name(source), time_ms);
+        let known_ms = state.times.get(&source).copied().unwrap_or(0).max(state.all);
+        let is_new = known_ms < time_ms && time_ms <= TIME_MS_MAX;
+        if is_new {
+            self.add(&mut state, source, time_ms);
+        }
+        is_new
+    }
+
+    /// Returns the purges whose results may still be on disk.
+    pub fn unerased(&self) -> HashMap<Name, u64> {
+        self.state.lock().unerased.clone()
+    }
+
+    /// Records that the results of what [`Purges::unerased`] returned are erased.
+    pub fn set_erased(&self, erased: &HashMap<Name, u64>) {
+        let mut state = self.state.lock();
+        state.unerased.retain(|source, time| erased.get(source) != Some(time));
+    }
+
+    fn add(&self, state: &mut State, source: Name, time_ms: u64) {
+        state.add(source, time_ms);
+        if self.log.is_some() && state.unerased.len() < 2 * SOURCES_MAX {
+            let unerased = state.unerased.entry(source).or_default();
+            *unerased = time_ms.max(*unerased);
+        }
         if state.times.len() > SOURCES_MAX {
             let mut times: Vec<u64> = state.times.values().copied().collect();
             times.sort_unstable();
@@ -130,13 +166,13 @@ impl Purges {
 }
 
 impl State {
-    fn add(&mut self, source: [u8; 16], time: u64) {
+    fn add(&mut self, source: Name, time: u64) {
         self.apply(source, time);
         let unsaved = self.unsaved.entry(source).or_default();
         *unsaved = time.max(*unsaved);
     }
 
-    fn apply(&mut self, source: [u8; 16], time: u64) {
+    fn apply(&mut self, source: Name, time: u64) {
         if source == ALL {
             self.all = self.all.max(time);
             let all = self.all;
@@ -148,11 +184,11 @@ impl State {
     }
 }
 
-fn encode(source: &[u8; 16], time: u64) -> Vec<u8> {
+fn encode(source: &Name, time: u64) -> Vec<u8> {
     [&source[..], &time.to_le_bytes()].concat()
 }
 
-fn name(source: &str) -> [u8; 16] {
+pub fn name(source: &str) -> Name {
     Key::sha256(source.as_bytes()).0[..16]
         .try_into()
         .expect("a digest has 32 bytes")

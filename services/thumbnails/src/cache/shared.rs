@@ -2,10 +2,12 @@
 //!
 //! After the configured prefix, the keys are:
 //!
-//! - 16 bytes of the hash of the source's URL, the source's identity ([`Identities`]) and the 32-byte cache key: a result. The
-//!   results of one source are therefore one range.
+//! - 16 bytes of the hash of the source's canonical URL, the source's identity ([`Identities`]), 16 bytes of the hash of its
+//!   spelling if that differs, and the 32-byte cache key: a result. The results of one source are therefore one range, and so are
+//!   those of one spelling.
 //! - `purged/` and 16 bytes of the hash of identity and URL: the time up to which downloads of that source are invalid, in Unix
 //!   milliseconds (8 bytes, big-endian). It has no TTL, because a server may revalidate its own result forever.
+//! - `purged/log/`, the time of a purge and 16 bytes of the hash of the URL: an entry of the log that every server follows.
 //!
 //! The tier is optional: a slow or unavailable cluster causes a cache miss.
 
@@ -15,14 +17,16 @@ use std::time::Duration;
 use blob_store::Key;
 use bytes::Bytes;
 use client::{KeyRange, ScanOptions};
-use futures::TryStreamExt as _;
+use futures::stream::BoxStream;
+use futures::{StreamExt as _, TryStreamExt as _};
 use tokio::sync::Semaphore;
 
+use super::purges::{self, Name};
 use super::{Entry, decode, encode};
 use crate::cluster::Cluster;
 use crate::config::FerriteConfig;
 use crate::metrics;
-use crate::source::Identities;
+use crate::source::{Identities, kind_of};
 
 /// The limit on concurrent writes. Further results are cached only locally.
 const SENDS_MAX: usize = 64;
@@ -56,15 +60,38 @@ impl Shared {
         })
     }
 
-    /// Returns the prefix of the results of all sources with this URL, with any identity or none.
+    /// Returns the prefix of the results of all sources with this canonical URL, with any identity or none.
     fn url_prefix(&self, source: &str) -> Vec<u8> {
         [self.prefix.as_bytes(), &Key::sha256(source.as_bytes()).0[..16]].concat()
     }
 
     fn source_prefix(&self, source: &str) -> Vec<u8> {
-        let mut start = self.url_prefix(source);
+        let canonical = self.identities.names(source).pop().expect("a source has a name");
+        let mut start = self.url_prefix(&canonical);
         start.extend(self.identities.of(source).as_bytes());
+        if canonical != source {
+            start.extend(purges::name(source));
+        }
         start
+    }
+
+    fn log_key(&self, entry: &[u8]) -> Bytes {
+        [self.prefix.as_bytes(), b"purged/log/", entry].concat().into()
+    }
+
+    /// Returns the logged purges from `from_ms` on, in the order of their times.
+    pub async fn purges_from(
+        &self,
+        from_ms: u64,
+    ) -> Result<BoxStream<'static, Result<(Name, u64), client::Error>>, client::Error> {
+        let log = KeyRange::prefix(self.log_key(b""));
+        let (range, skip) = (
+            KeyRange::new(&self.log_key(&from_ms.to_be_bytes()), &log.end),
+            log.start.len(),
+        );
+        let pairs = self.cluster.client().await?.scan(range, ScanOptions::default());
+        let entries = pairs.try_filter_map(move |(key, _)| std::future::ready(Ok(decode_log_entry(&key[skip..]))));
+        Ok(entries.boxed())
     }
 
     fn cluster_key(&self, key: Key, source: &str) -> Bytes {
@@ -74,7 +101,9 @@ impl Shared {
     }
 
     fn purge_key(&self, source: &str) -> Bytes {
-        purge_key(&self.prefix, self.identities.of(source), source)
+        // The identity of an HTTP source only says who may read it, so its purge applies to all sites.
+        let is_http = matches!(kind_of(source), Ok("http"));
+        purge_key(&self.prefix, if is_http { "" } else { self.identities.of(source) }, source)
     }
 
     /// Returns the keys of all purges that apply to `source`.
@@ -151,12 +180,14 @@ impl Shared {
     }
 
     /// Invalidates the results of `source` that any server downloaded until `time_ms`, and deletes those in the cluster.
-    /// Returns true if it had any. Results of a third spelling are invalid too, but stay until they are replaced or expire.
+    /// Returns true if it had any. The other servers learn of the purge from the log.
     pub async fn purge(&self, source: &str, time_ms: u64) -> Result<bool, client::Error> {
         let mut found = false;
         for name in self.identities.names(source) {
             found |= self.has_results(&name).await?;
             self.remove(&name, time_ms, self.url_prefix(&name)).await?;
+            let entry = [&time_ms.to_be_bytes()[..], &purges::name(&name)].concat();
+            self.cluster.client().await?.put(self.log_key(&entry), "1").await?;
         }
         Ok(found)
     }
@@ -218,6 +249,11 @@ fn purge_key(prefix: &str, identity: &str, source: &str) -> Bytes {
     [prefix.as_bytes(), b"purged/", &Key::named(&[identity, source]).0[..16]]
         .concat()
         .into()
+}
+
+fn decode_log_entry(entry: &[u8]) -> Option<(Name, u64)> {
+    let (time, name) = entry.split_first_chunk()?;
+    Some((name.try_into().ok()?, u64::from_be_bytes(*time)))
 }
 
 fn latest_purge(records: &[(Bytes, Bytes)]) -> u64 {

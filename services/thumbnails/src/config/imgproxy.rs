@@ -19,7 +19,7 @@ use crate::url::options::canonical;
 const PREFIX: &str = "IMGPROXY_";
 
 /// An unsupported variable with one of these words in its name stops the start.
-const RESTRICTING: [&str; 11] = [
+const RESTRICTING: [&str; 13] = [
     "ALLOW",
     "ALLOWED",
     "DENIED",
@@ -31,6 +31,9 @@ const RESTRICTING: [&str; 11] = [
     "ROLE",
     "POINTS",
     "TRUSTED",
+    // Without its cookies or headers, an origin may send another image, and a response may lack a restriction.
+    "CUSTOM",
+    "PASSTHROUGH",
 ];
 
 /// The `IMGPROXY_*` variables that have not been read yet, without their prefix.

@@ -53,11 +53,15 @@ impl UrlConfig {
         match self.parser() {
             Err(error) => errors.push(format!("url: {error}")),
             Ok(parser) => {
-                errors.require(!parser.signer.is_open() || self.allow_unsigned, || {
-                    "url.keys is empty: set url.keys and url.salts (IMGPROXY_KEY and IMGPROXY_SALT), \
+                errors.require(
+                    !parser.signer.is_open() || self.uses_key_file() || self.allow_unsigned,
+                    || {
+                        "url.keys is empty: set url.keys and url.salts (IMGPROXY_KEY and IMGPROXY_SALT), \
+                     set url.key-file to a path where the server creates a key, \
                      or pass --allow-unsigned (url.allow-unsigned) to let any client request any image"
-                        .into()
-                });
+                            .into()
+                    },
+                );
                 errors.extend(parser.check());
             }
         }

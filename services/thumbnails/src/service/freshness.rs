@@ -15,10 +15,19 @@ const STALE_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 pub const PARTIAL_MAX: Duration = Duration::from_secs(10);
 
 /// The directives that restrict caching.
-const RESTRICTIVE: [&str; 5] = ["no-store", "no-cache", "private", "must-revalidate", "proxy-revalidate"];
+const RESTRICTIVE: [&str; 6] = [
+    "no-store",
+    "no-cache",
+    "private",
+    "must-revalidate",
+    "proxy-revalidate",
+    "no-transform",
+];
 
 /// The lifetime directives that apply to clients, in order of precedence.
 const CLIENTS: [&str; 2] = ["max-age", "s-maxage"];
+/// The same for shared caches, such as this one.
+const SHARED: [&str; 2] = ["s-maxage", "max-age"];
 
 /// Returns how long a result stays fresh, or `None` if it must be revalidated.
 pub fn remaining(head: &Head, bound: Duration, now: WallTime) -> Option<Duration> {
@@ -32,11 +41,14 @@ pub fn may_serve_stale(head: &Head, bound: Duration, now: WallTime) -> bool {
         && !has_directive(&head.source, &["no-cache", "must-revalidate", "proxy-revalidate", "s-maxage"])
 }
 
-/// Returns the origin's restrictive directives, or `public` if it has none.
-pub fn scope(head: &Head) -> String {
+/// Returns the origin's restrictive directives, and `private` if the result `is_protected`. Without any, it is `public`.
+pub fn scope(head: &Head, is_protected: bool) -> String {
     let control = head.source.cache_control.as_deref().unwrap_or_default();
     let forbids = |name: &&str| RESTRICTIVE.iter().any(|known| name.eq_ignore_ascii_case(known));
-    let names: Vec<&str> = directives(control).map(|(name, _)| name).filter(forbids).collect();
+    let mut names: Vec<&str> = directives(control).map(|(name, _)| name).filter(forbids).collect();
+    if is_protected && !has_directive(&head.source, &["private"]) {
+        names.insert(0, "private");
+    }
     if names.is_empty() {
         "public".to_owned()
     } else {
@@ -47,6 +59,12 @@ pub fn scope(head: &Head) -> String {
 /// Returns the remainder of the lifetime that the origin specifies for clients, if any.
 pub fn origin_remaining(head: &Head, now: WallTime) -> Option<Duration> {
     let specified = origin_lifetime(head, CLIENTS)?;
+    Some(specified.saturating_sub(age(head, now)))
+}
+
+/// Like [`origin_remaining`], for shared caches.
+pub fn origin_remaining_shared(head: &Head, now: WallTime) -> Option<Duration> {
+    let specified = origin_lifetime(head, SHARED)?;
     Some(specified.saturating_sub(age(head, now)))
 }
 
@@ -69,8 +87,7 @@ fn age(head: &Head, now: WallTime) -> Duration {
 /// Returns the origin's lifetime, capped at `bound`.
 fn lifetime(head: &Head, bound: Duration) -> Duration {
     let bound = if head.is_partial { bound.min(PARTIAL_MAX) } else { bound };
-    // This is a shared cache, so `s-maxage` takes precedence.
-    origin_lifetime(head, ["s-maxage", "max-age"]).unwrap_or(bound).min(bound)
+    origin_lifetime(head, SHARED).unwrap_or(bound).min(bound)
 }
 
 /// Returns the origin's lifetime, counted from the last fetch. It comes from the first of `names` that is present, or else from

@@ -36,6 +36,8 @@ pub struct Responder {
     allow_origin: Option<HeaderValue>,
     ttl: Duration,
     passthrough: bool,
+    /// Requests need a token, which a shared cache would not ask for.
+    is_protected: bool,
     fallback_status: u16,
     fallback_ttl: Duration,
 }
@@ -59,6 +61,7 @@ impl Responder {
             allow_origin: HeaderValue::from_str(origin).ok().filter(|_| !origin.is_empty()),
             ttl: config.output.ttl.0,
             passthrough: config.output.cache_control_passthrough,
+            is_protected: !config.server.secret.is_empty(),
             fallback_status: config.fallback.status,
             fallback_ttl: config.fallback.ttl.0,
         }
@@ -99,7 +102,8 @@ impl Responder {
     /// Responds with the fallback image and a short cache lifetime.
     pub fn fallback(&self, entry: &Entry, context: &Context<'_>, error: StatusCode) -> Response<Body> {
         let status = StatusCode::from_u16(self.fallback_status).unwrap_or(error);
-        let control = format!("public, max-age={}", self.fallback_ttl.as_secs());
+        let scope = if self.is_protected { "private" } else { "public" };
+        let control = format!("{scope}, max-age={}", self.fallback_ttl.as_secs());
         let builder = self.start(status, context).header(header::CACHE_CONTROL, control);
         body(builder, entry, context, entry.bytes.clone())
     }
@@ -107,7 +111,7 @@ impl Responder {
     /// Responds with an error as plain text.
     pub fn error(&self, error: &Error) -> Response<Body> {
         let status = error.status();
-        let mut builder = self.bare(status).header(header::CACHE_CONTROL, "no-store");
+        let mut builder = self.uncached(status);
         if let Error::RateLimited { wait } = error {
             // Round up to whole seconds, because a client that retries early is rejected again.
             builder = builder.header(header::RETRY_AFTER, wait.as_nanos().div_ceil(1_000_000_000) as u64);
@@ -120,7 +124,9 @@ impl Responder {
 
     /// Responds with a line of text.
     pub fn text(&self, status: StatusCode, text: &'static str) -> Response<Body> {
-        let builder = self.bare(status).header(header::CONTENT_TYPE, "text/plain; charset=utf-8");
+        let builder = self
+            .uncached(status)
+            .header(header::CONTENT_TYPE, "text/plain; charset=utf-8");
         finish(builder, format!("{text}\n").into())
     }
 
@@ -143,7 +149,7 @@ impl Responder {
         } else {
             (info.width.into(), info.height.into())
         };
-        let builder = self.bare(StatusCode::OK).header(header::CONTENT_TYPE, "application/json");
+        let builder = self.uncached(StatusCode::OK).header(header::CONTENT_TYPE, "application/json");
         finish(builder, json.to_string().into())
     }
 
@@ -157,6 +163,10 @@ impl Responder {
         }
     }
 
+    fn uncached(&self, status: StatusCode) -> Builder {
+        self.bare(status).header(header::CACHE_CONTROL, "no-store")
+    }
+
     fn start(&self, status: StatusCode, context: &Context<'_>) -> Builder {
         let mut builder = self.bare(status).header(CACHE_STATUS, cache_status(context.cached));
         if let Some(vary) = context.vary {
@@ -166,12 +176,13 @@ impl Responder {
     }
 
     /// Adds the caching headers. With passthrough, the origin's headers are copied verbatim unless the URL has an expiry or the
-    /// result is stale or partial. Otherwise this function builds its own `Cache-Control`.
+    /// result is protected, stale or partial. Otherwise this function builds its own `Cache-Control`, which never allows more
+    /// than the origin's.
     fn lifetime(&self, mut builder: Builder, head: &Head, context: &Context<'_>) -> Builder {
         let (source, now, end) = (&head.source, WallTime::now(), context.options.expires);
         let is_stale = context.cached == Cached::Stale;
-        let is_passthrough = self.passthrough && !is_stale;
-        if is_passthrough && end == 0 && !head.is_partial && (source.cache_control.is_some() || source.expires.is_some()) {
+        let is_verbatim = self.passthrough && end == 0 && !(self.is_protected || is_stale || head.is_partial);
+        if is_verbatim && (source.cache_control.is_some() || source.expires.is_some()) {
             if let Some(expires) = &source.expires {
                 builder = builder.header(header::EXPIRES, value(expires));
             }
@@ -185,13 +196,13 @@ impl Responder {
             }
             return builder;
         }
-        let own = if is_stale { STALE_TTL } else { self.ttl };
-        let (scope, remaining) = if is_passthrough {
-            (freshness::scope(head), freshness::origin_remaining(head, now))
-        } else {
-            ("public".to_owned(), None)
-        };
-        let mut ttl = remaining.unwrap_or(own).as_secs();
+        let mut ttl = match freshness::origin_remaining(head, now) {
+            _ if is_stale => STALE_TTL,
+            Some(remaining) if self.passthrough => remaining,
+            Some(remaining) => remaining.min(self.ttl),
+            None => self.ttl,
+        }
+        .as_secs();
         if head.is_partial {
             ttl = ttl.min(freshness::PARTIAL_MAX.as_secs());
         }
@@ -199,7 +210,14 @@ impl Responder {
             // Caches must not serve a URL after it expires.
             ttl = ttl.min(end.saturating_sub(now.seconds()));
         }
-        builder.header(header::CACHE_CONTROL, format!("{scope}, max-age={ttl}"))
+        let mut control = format!("{}, max-age={ttl}", freshness::scope(head, self.is_protected));
+        // `s-maxage` would also permit a shared cache to store the response to a request with a token.
+        if !(self.is_protected || is_stale)
+            && let Some(shared) = freshness::origin_remaining_shared(head, now).filter(|shared| shared.as_secs() < ttl)
+        {
+            control += &format!(", s-maxage={}", shared.as_secs());
+        }
+        builder.header(header::CACHE_CONTROL, control)
     }
 }
 

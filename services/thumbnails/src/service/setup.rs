@@ -24,6 +24,8 @@ use crate::url::options::Options;
 impl Service {
     /// Opens the cache, and loads the watermark and the fallback image.
     pub async fn new(config: &Config) -> anyhow::Result<Service> {
+        config.url.create_key_file()?;
+        let parser = config.url.with_key_file()?.parser().map_err(anyhow::Error::msg)?;
         let cluster = Cluster::new(&config.ferrite);
         let identities = Identities::new(config);
         let shared = Shared::new(cluster.clone(), &config.ferrite, identities.clone());
@@ -42,12 +44,14 @@ impl Service {
         if let Some(bytes) = &fallback {
             load(bytes, &defaults).context("invalid fallback image")?;
         }
+        let cache = Arc::new(Cache::open(&config.cache, identities, shared)?);
+        cache.start().await;
         Ok(Service {
-            parser: config.url.parser().map_err(anyhow::Error::msg)?,
+            parser,
             sources,
             defaults: Arc::new(defaults),
             pool: Pool::new(config.server.workers(), config.server.queue_max, config.server.memory_max.0),
-            cache: Arc::new(Cache::open(&config.cache, identities, shared)?),
+            cache,
             flights: Flights::default(),
             responder: Responder::new(config),
             negotiation: Negotiation::new(&config.output),

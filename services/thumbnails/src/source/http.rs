@@ -247,6 +247,7 @@ fn validators(headers: &HeaderMap) -> Validators {
         content_type: text(header::CONTENT_TYPE),
         expires: text(header::EXPIRES),
         age: text(header::AGE).and_then(|age| age.parse().ok()).unwrap_or(0),
+        changed_ns: None,
     }
 }
 

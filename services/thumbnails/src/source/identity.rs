@@ -1,7 +1,8 @@
 //! Identifies the place that a source URL refers to.
 //!
 //! `local:///logo.png` means another image on each site, and so may `ferrite:///logo.png` and `s3://photos/logo.png`. An identity
-//! is a hash of the settings that decide which. An HTTP URL means the same everywhere, so its identity is empty.
+//! is a hash of the settings that decide which. An HTTP URL means the same on the whole internet, so its identity is empty
+//! unless `[http]` allows private addresses or limits the hosts.
 //!
 //! One image also has many spellings, such as `local:///logo.png?v=2` and `local://./logo.png`. They share a *canonical* one.
 
@@ -9,7 +10,7 @@ use blob_store::Key;
 use percent_encoding::percent_decode_str;
 
 use super::objects::{Objects, scheme_of};
-use crate::config::Config;
+use crate::config::{Config, HttpConfig};
 
 /// An option of an object store selects the server or the account if its name contains one of these. Credentials do not count,
 /// because they are rotated.
@@ -23,6 +24,7 @@ pub struct Identities {
     local: String,
     ferrite: String,
     objects: String,
+    http: String,
     query_separator: String,
 }
 
@@ -35,6 +37,7 @@ impl Identities {
             local: hash(&[&root.to_string_lossy()]),
             ferrite: hash(&[&config.ferrite.keyspace, &config.ferrite.sources]),
             objects: objects_identity(config),
+            http: http_identity(&config.http),
             query_separator: config.url.query_separator.clone(),
         }
     }
@@ -44,6 +47,7 @@ impl Identities {
         match address.split_once("://") {
             Some(("local", _)) => &self.local,
             Some(("ferrite", _)) => &self.ferrite,
+            Some(("http" | "https", _)) => &self.http,
             Some((scheme, _)) if Objects::has_scheme(scheme) => &self.objects,
             _ => "",
         }
@@ -104,6 +108,15 @@ fn objects_identity(config: &Config) -> String {
     ])
 }
 
+/// A site gets no result of an origin that it may not read.
+fn http_identity(http: &HttpConfig) -> String {
+    let reach = [!http.enabled, http.allow_loopback, http.allow_private, http.allow_link_local];
+    if http.allowed_hosts.is_empty() && !reach.contains(&true) {
+        return String::new();
+    }
+    hash(&[&http.allowed_hosts.join("\n"), &format!("{reach:?}")])
+}
+
 fn hash(parts: &[&str]) -> String {
     Key::named(parts).to_string()[..16].to_owned()
 }
@@ -149,6 +162,8 @@ mod tests {
         assert_eq!(changed_by(|config| config.local.root = "/srv/blog".into()), ["local"]);
         assert_eq!(changed_by(|config| config.ferrite.sources = "blog/".into()), ["ferrite"]);
         assert_eq!(changed_by(|config| config.objects.buckets = vec!["s3://a/b".into()]), ["s3"]);
+        assert_eq!(changed_by(|config| config.http.allow_private = true), ["https"]);
+        assert_eq!(changed_by(|config| config.http.allowed_hosts = vec!["a".into()]), ["https"]);
         assert_eq!(with_option("aws_endpoint"), ["s3"]);
         assert!(with_option("aws_secret_access_key").is_empty());
         assert!(changed_by(|config| config.local.root = "/srv/shop/".into()).is_empty());

@@ -3,6 +3,7 @@
 use std::fs::File;
 use std::io::Read as _;
 use std::os::fd::OwnedFd;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
@@ -94,9 +95,10 @@ impl Local {
                 self.release_tag(&target)
             )),
             last_modified: modified.map(httpdate::fmt_http_date),
+            changed_ns: Some(meta.ctime().saturating_mul(1_000_000_000).saturating_add(meta.ctime_nsec())),
             ..Validators::default()
         };
-        if fetch_options.known.is_some_and(|known| known.etag == validators.etag) {
+        if fetch_options.known.is_some_and(|known| validators.is_same_file(known)) {
             return Ok(Fetched::Unchanged(validators));
         }
         let bytes_max = fetch_options.bytes_max;

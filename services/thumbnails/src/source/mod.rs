@@ -2,6 +2,7 @@
 
 mod breakers;
 mod budget;
+mod checks;
 mod encoding;
 pub mod ferrite;
 pub mod guard;
@@ -24,6 +25,8 @@ use crate::config::Config;
 use crate::metrics;
 use breakers::Breakers;
 use budget::MemoryBudget;
+use checks::Checks;
+pub use checks::Currency;
 pub use identity::Identities;
 use lane::Lane;
 
@@ -107,6 +110,17 @@ pub struct Validators {
     pub age: u64,
     /// Used only for `raw` responses that are not images.
     pub content_type: Option<String>,
+    /// When the inode of a local file last changed, in Unix nanoseconds. Unlike the modification time, a copy cannot preserve it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub changed_ns: Option<i64>,
+}
+
+impl Validators {
+    /// Returns true if a local file with these validators is still the one that had `known`. Those may be of another server's
+    /// copy of the file, so only a later change counts.
+    fn is_same_file(&self, known: &Validators) -> bool {
+        self.etag == known.etag && known.changed_ns.is_none_or(|known| self.changed_ns <= Some(known))
+    }
 }
 
 /// The parameters of a fetch.
@@ -154,6 +168,7 @@ pub struct Sources {
     lanes: BTreeMap<&'static str, Lane>,
     budget: MemoryBudget,
     breakers: Breakers,
+    checks: Checks,
     timeout: Duration,
     query_separator: String,
 }
@@ -169,6 +184,7 @@ impl Sources {
             lanes: BTreeMap::new(),
             budget: MemoryBudget::new(config.server.memory_max.0),
             breakers: Breakers::default(),
+            checks: Checks::default(),
             query_separator: config.url.query_separator.clone(),
             timeout: config.limits.download_timeout.0,
         };

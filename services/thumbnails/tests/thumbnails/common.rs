@@ -151,6 +151,29 @@ pub fn call(addr: &str, method: &str, path: &str, headers: &[(&str, &str)]) -> R
     Response { status, headers, body }
 }
 
+/// Polls until `holds` returns true. The timeout is generous, because the machine may be busy.
+pub fn wait_until(what: &str, holds: impl FnMut() -> bool) {
+    testkit::Wait::up_to(Duration::from_secs(60))
+        .every_ms(10)
+        .must_hold(what, holds);
+}
+
+/// Returns true if a file below `path` has the middle of `bytes`.
+pub fn is_on_disk(path: &Path, bytes: &[u8]) -> bool {
+    let middle = &bytes[bytes.len() / 2..][..32];
+    match std::fs::read_dir(path) {
+        Ok(entries) => entries.flatten().any(|entry| is_on_disk(&entry.path(), bytes)),
+        Err(_) => std::fs::read(path).is_ok_and(|file| memchr::memmem::find(&file, middle).is_some()),
+    }
+}
+
+/// Returns a PNG that the cache cannot compress, so that [`is_on_disk`] finds it.
+pub fn noise_png(seed: u8, side: u32) -> Vec<u8> {
+    let hashes = (0u32..).flat_map(|number| blob_store::Key::sha256(&[&[seed][..], &number.to_le_bytes()].concat()).0);
+    let pixels = hashes.take(3 * (side * side) as usize).collect();
+    to_png(&Picture::new(side, side, Samples::Rgb, pixels).expect("fits"))
+}
+
 /// Returns an image with four quadrants: red and green at the top, blue and white at the bottom.
 pub fn quarters(width: u32, height: u32) -> Picture {
     let pixels = (0..height).flat_map(|y| {

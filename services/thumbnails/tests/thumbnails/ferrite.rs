@@ -5,9 +5,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use client::{ClientOptions, RawClient};
+use futures::StreamExt as _;
 use test_cluster::Playground;
 
-use crate::common::{Server, call, quarters, to_png};
+use crate::common::{Server, call, is_on_disk, noise_png, quarters, to_png, wait_until};
 use crate::origin::Origin;
 
 /// The timeout is generous, because the machine may be busy.
@@ -26,8 +27,16 @@ fn put(cluster: &Playground, key: &str, value: Vec<u8>) {
     });
 }
 
-fn wait_until(what: &str, holds: impl FnMut() -> bool) {
-    testkit::Wait::up_to(TIMEOUT).every_ms(10).must_hold(what, holds);
+/// Returns true if a value in the cluster contains `bytes`.
+fn is_in_cluster(cluster: &Playground, bytes: &[u8]) -> bool {
+    let runtime = tokio::runtime::Runtime::new().expect("a runtime");
+    runtime.block_on(async {
+        let client = RawClient::connect(&cluster.pds, ClientOptions::default())
+            .await
+            .expect("connects");
+        let pairs = client.scan(client::KeyRange::prefix("thumbs/"), client::ScanOptions::default());
+        pairs.any(async |pair| pair.expect("scans").1.ends_with(bytes)).await
+    })
 }
 
 fn puts(server: &Server, outcome: &str) -> f64 {
@@ -69,6 +78,46 @@ fn a_purge_reaches_another_server_although_the_origin_answers_304() {
         200
     );
     assert_eq!([height(&other), height(&purging)], [20, 20]);
+}
+
+#[test]
+fn a_purge_erases_the_fresh_results_of_running_and_stopped_servers() {
+    let (picture, is_deleted) = (noise_png(1, 30), Arc::new(AtomicBool::new(false)));
+    let (served, is_gone) = (picture.clone(), is_deleted.clone());
+    let origin = Origin::start(move |path, _| match path {
+        "/a.png" if is_gone.load(Ordering::SeqCst) => ("404 Not Found".into(), Vec::new()),
+        "/a.png" => ("200 OK".into(), served.clone()),
+        _ => ("200 OK".into(), noise_png(2, 30)),
+    });
+    let dir = tempfile::tempdir().expect("a directory");
+    let cluster = Playground::start(&test_cluster::binary().expect("is built"), &[]).expect("starts");
+    let toml = format!(
+        "[http]\nallow-loopback = true\n[ferrite]\nendpoints = [\"{}\"]\nresults = \"thumbs/\"\ntimeout = \"20s\"\n",
+        cluster.pd()
+    );
+    let with_disk = |name: &str| Server::start(dir.path(), &format!("{toml}[cache]\ndir = {:?}\n", dir.path().join(name)));
+    let is_kept_by = |name: &str| is_on_disk(&dir.path().join(name), &picture);
+    let [purging, running, stopped] = ["purging", "running", "stopped"].map(with_disk);
+    let diskless = Server::start(dir.path(), &toml);
+    // The purge names another spelling.
+    let get = |server: &Server, name: &str| server.get(&format!("/_/raw:1/plain/http://{}/x/../{name}", origin.addr));
+    for server in [&running, &stopped, &diskless] {
+        assert_eq!([get(server, "a.png").status, get(server, "b.png").status], [200; 2]);
+        wait_until("the results are sent", || puts(&running, "sent") >= 2.0);
+    }
+    wait_until("the results are on disk", || is_kept_by("running") && is_kept_by("stopped"));
+    assert!(is_in_cluster(&cluster, &picture));
+    drop(stopped);
+    is_deleted.store(true, Ordering::SeqCst);
+    let purge = format!("/purge/http://{}/a.png", origin.addr);
+    assert_eq!(call(&purging.status_addr, "DELETE", &purge, &[]).status, 200);
+    assert!(!is_in_cluster(&cluster, &picture));
+    let restarted = with_disk("stopped");
+    for server in [&running, &restarted, &diskless] {
+        wait_until("it is purged", || get(server, "a.png").status == 404);
+        assert!(get(server, "b.png").header("cache-status").contains("hit"));
+    }
+    wait_until("it is erased", || !is_kept_by("running") && !is_kept_by("stopped"));
 }
 
 #[test]

@@ -123,9 +123,6 @@ fn errors_have_their_status() {
         ("/_/w:100/plain/local:///none.jpg", 404),
         ("/_/w:100/plain/local:///../cat.jpg", 403),
         ("/_/w:100/plain/ftp://x/y", 403),
-        ("/_/w:100/plain/http://127.0.0.1:1/x", 403),
-        ("/_/w:100/plain/http://[::ffff:127.0.0.1]/x", 403),
-        ("/_/w:100/plain/http://localhost/x", 403),
         ("/_/w:x/plain/local:///cat.jpg", 400),
         ("/_/nonsense:1/plain/local:///cat.jpg", 400),
         ("/_/w:100/plain/local:///no.txt", 422),
@@ -159,6 +156,26 @@ fn errors_have_their_status() {
 }
 
 #[test]
+fn the_address_guard_rejects_sources_and_redirects() {
+    let folder = folder();
+    let origin = Origin::start(|_, _| ("302 Found\r\nlocation: http://169.254.169.254/latest".into(), Vec::new()));
+    let [strict, lenient] = ["", "[http]\nallow-loopback = true\n"].map(|toml| Server::start(folder.path(), toml));
+    for (server, host) in [
+        (&strict, "127.0.0.1:1"),
+        (&strict, "[::ffff:127.0.0.1]"),
+        (&strict, "localhost"),
+        (&lenient, &origin.addr),
+    ] {
+        let response = server.get(&format!("/_/w:100/plain/http://{host}/x"));
+        assert_eq!(
+            (response.status, response.header("cache-control")),
+            (403, "no-store"),
+            "{host}"
+        );
+    }
+}
+
+#[test]
 fn fallback_image_is_served_with_a_short_ttl() {
     let folder = folder();
     std::fs::write(folder.path().join("fallback.png"), to_png(&quarters(80, 80))).expect("writes");
@@ -189,7 +206,6 @@ fn http_sources_are_fetched_once_and_then_revalidated() {
         "/private.jpg" => ("200 OK\r\ncache-control: no-store".into(), picture.clone()),
         "/to-a" => ("302 Found\r\nlocation: /a.jpg".into(), Vec::new()),
         "/loop" => ("302 Found\r\nlocation: /loop".into(), Vec::new()),
-        "/out" => ("302 Found\r\nlocation: http://169.254.169.254/latest".into(), Vec::new()),
         "/file" => ("302 Found\r\nlocation: file:///etc/passwd".into(), Vec::new()),
         "/down" => ("500 Oh".into(), Vec::new()),
         "/huge" => ("200 OK".into(), vec![0; 3 << 20]),
@@ -224,14 +240,7 @@ fn http_sources_are_fetched_once_and_then_revalidated() {
             "ferrite-thumbnails; fwd=uri-miss"
         );
     }
-    for (name, status) in [
-        ("/loop", 403),
-        ("/out", 403),
-        ("/file", 403),
-        ("/down", 502),
-        ("/huge", 422),
-        ("/none", 404),
-    ] {
+    for (name, status) in [("/loop", 403), ("/file", 403), ("/down", 502), ("/huge", 422), ("/none", 404)] {
         assert_eq!(server.get(&path(name)).status, status, "{name}");
     }
     // After a purge, the source is fetched again.

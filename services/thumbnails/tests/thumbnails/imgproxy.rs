@@ -35,7 +35,7 @@ fn gzip(bytes: &[u8]) -> Vec<u8> {
 }
 
 /// Runs the binary, and returns its exit code and all of its output.
-fn run(args: &[&str], env: &[(&str, &str)]) -> (Option<i32>, String) {
+pub fn run(args: &[&str], env: &[(&str, &str)]) -> (Option<i32>, String) {
     let output = Command::new(env!("CARGO_BIN_EXE_ferrite-thumbnails"))
         .args(args)
         .envs(env.iter().copied())
@@ -78,9 +78,9 @@ fn urls_give_the_dimensions_that_imgproxy_gives() {
 }
 
 #[test]
-fn raw_serves_any_file_and_downloads_are_named_after_the_source() {
+fn signed_raw_serves_any_file_and_downloads_are_named_after_the_source() {
     let dir = sources();
-    let server = Server::start(dir.path(), "");
+    let server = Server::start(dir.path(), "[url]\ntrusted-signatures = [\"_\"]\n");
     let raw = server.get("/_/raw:1/plain/local:///a.pdf@pdf");
     assert_eq!(
         (raw.text(), raw.header("content-type")),
@@ -236,6 +236,8 @@ fn unsupported_variables_warn_or_stop_the_start() {
         ("IMGPROXY_SENTRY_DSN", 0, "is ignored"),
         ("IMGPROXY_SOURCE_URL_ENCRYPTION_KEY", 1, "may restrict access"),
         ("IMGPROXY_ENV_LOCAL_FILE_PATH", 1, "may restrict access"),
+        ("IMGPROXY_COOKIE_PASSTHROUGH", 1, "may restrict access"),
+        ("IMGPROXY_CUSTOM_RESPONSE_HEADERS", 1, "may restrict access"),
         ("IMGPROXY_ONLY_PRESETS", 1, "expected true or false"),
     ] {
         let (found, output) = run(&["serve", "--allow-unsigned", "--check-config"], &[(name, "hunter2")]);

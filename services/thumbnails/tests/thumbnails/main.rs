@@ -14,6 +14,7 @@ mod http;
 mod imgproxy;
 mod model;
 mod origin;
+mod privacy;
 #[path = "../../../chassis/tests/purge_model/mod.rs"]
 mod purge_model;
 mod removal;

@@ -1,6 +1,6 @@
 //! The thumbnail service under the model of purges. Its sources are texts that `raw` passes through.
 //!
-//! A source keeps its validators when it changes, so only a purge makes a server download it again.
+//! A source keeps its ETag when it changes, so only a purge makes a server download one from the origin again.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -93,8 +93,8 @@ impl Service for Thumbnails {
         let cluster =
             cluster.map(|endpoints| format!("[ferrite]\nendpoints = {endpoints:?}\nresults = \"r/\"\ntimeout = \"1s\"\n"));
         format!(
-            "[server]\naddr = {addr:?}\nstatus-addr = {status:?}\n[url]\nallow-unsigned = true\n[http]\nallow-loopback = true\n\
-             [local]\nroot = {:?}\n[cache]\ndir = {disk:?}\nfresh = \"{:?}\"\n{}",
+            "[server]\naddr = {addr:?}\nstatus-addr = {status:?}\n[url]\ntrusted-signatures = [\"_\"]\n\
+             [http]\nallow-loopback = true\n[local]\nroot = {:?}\n[cache]\ndir = {disk:?}\nfresh = \"{:?}\"\n{}",
             self.root,
             Self::DELAY,
             cluster.unwrap_or_default()

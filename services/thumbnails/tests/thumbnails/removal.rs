@@ -4,7 +4,7 @@ use std::sync::{Arc, Mutex};
 
 use thumbnails::codec::Meta;
 
-use crate::common::{Server, quarters, to_jpeg, to_png};
+use crate::common::{Server, call, is_on_disk, noise_png, quarters, to_jpeg, to_png, wait_until};
 use crate::origin::Origin;
 
 #[test]
@@ -90,7 +90,7 @@ fn a_purge_covers_every_spelling_and_reports_what_it_found() {
     let (server, path) = (Server::start(dir.path(), ""), "/_/w:9/plain/local:///a.png%3Fv=2");
     assert_eq!(server.get(path).status, 200);
     std::fs::remove_file(dir.path().join("a.png")).expect("removes");
-    let purge = |source: &str| crate::common::call(&server.status_addr, "DELETE", &format!("/purge/{source}"), &[]);
+    let purge = |source: &str| call(&server.status_addr, "DELETE", &format!("/purge/{source}"), &[]);
     purge("a.png").must_fail(400, "scheme");
     assert_eq!(purge("local:///b.png").text(), "purged local:///b.png\nfound no results\n");
     assert_eq!(
@@ -108,8 +108,86 @@ fn a_purge_ignores_the_format_of_a_url_and_rejects_a_directory() {
     let (server, path) = (Server::start(dir.path(), ""), "/_/w:9/plain/local:///photos/a.png@jpg");
     assert_eq!(server.get(path).status, 200);
     std::fs::remove_file(dir.path().join("photos/a.png")).expect("removes");
-    let purge = |source: &str| crate::common::call(&server.status_addr, "DELETE", &format!("/purge/{source}"), &[]);
+    let purge = |source: &str| call(&server.status_addr, "DELETE", &format!("/purge/{source}"), &[]);
     purge("local:///photos/").must_fail(400, "directory");
     assert_eq!(purge("local:///photos/a.png@jpg").status, 200);
     assert_eq!(server.get(path).status, 404);
+}
+
+#[test]
+fn a_deleted_or_replaced_file_is_noticed_without_a_purge() {
+    let dir = tempfile::tempdir().expect("a directory");
+    // All versions have the same time and length, as in a reproducible build.
+    let write = |name: &str, seed: u8| {
+        let (path, mut bytes) = (dir.path().join(name), noise_png(seed, 8));
+        bytes.resize(1000, 0);
+        std::fs::write(&path, &bytes).expect("writes");
+        let file = std::fs::File::open(path).expect("opens");
+        file.set_modified(std::time::UNIX_EPOCH).expect("sets the time");
+        bytes
+    };
+    let names = ["kept.png", "deleted.png", "replaced.png"];
+    let old = names.map(|name| write(name, 1));
+    let server = Server::start(dir.path(), "");
+    let get = |name: &str| server.get(&format!("/_/raw:1/plain/local:///{name}%3Fv=1"));
+    assert_eq!(names.map(|name| get(name).body), old);
+    std::fs::remove_file(dir.path().join("deleted.png")).expect("removes");
+    wait_until("the deletion is noticed", || get("deleted.png").status == 404);
+    let new = write("replaced.png", 2);
+    wait_until("the replacement is noticed", || get("replaced.png").body == new);
+    assert_eq!(
+        get("kept.png").header("cache-status"),
+        "ferrite-thumbnails; hit; detail=memory"
+    );
+}
+
+#[test]
+fn results_are_served_as_stale_while_the_root_is_missing() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let root = dir.path().join("photos");
+    std::fs::create_dir(&root).expect("creates");
+    std::fs::write(root.join("a.png"), noise_png(1, 8)).expect("writes");
+    let (server, path) = (Server::start(&root, ""), "/_/w:4/plain/local:///a.png");
+    assert_eq!(server.get(path).status, 200);
+    std::fs::rename(&root, dir.path().join("away")).expect("renames");
+    wait_until("the outage is noticed", || {
+        let response = server.get(path);
+        assert_eq!(response.status, 200);
+        response.header("cache-control") == "public, max-age=10"
+    });
+}
+
+#[test]
+fn a_purge_erases_small_and_large_results_from_the_disk() {
+    let (dir, cache) = (
+        tempfile::tempdir().expect("a directory"),
+        tempfile::tempdir().expect("a directory"),
+    );
+    let [small, large, kept] = [(1, 30), (2, 200), (3, 30)].map(|(seed, side)| noise_png(seed, side));
+    let start = || {
+        Server::start(
+            dir.path(),
+            &format!("[cache]\ndir = {:?}\nmemory-max = \"0B\"\n", cache.path()),
+        )
+    };
+    let get = |server: &Server, name: &str| server.get(&format!("/_/raw:1/plain/local:///{name}%3Fv=1"));
+    let server = start();
+    for (name, bytes) in [("small", &small), ("kept", &kept), ("large", &large)] {
+        std::fs::write(dir.path().join(name), bytes).expect("writes");
+        wait_until("it is stored", || {
+            get(&server, name).header("cache-status").ends_with("detail=disk")
+        });
+        assert!(is_on_disk(cache.path(), bytes), "{name}");
+    }
+    let purge = |server: &Server, name: &str| call(&server.status_addr, "DELETE", &format!("/purge/local:///{name}"), &[]).status;
+    assert_eq!(purge(&server, "large"), 200);
+    wait_until("the large result is erased", || !is_on_disk(cache.path(), &large));
+    // The server pauses after it has erased something, so this is left to the next start.
+    assert_eq!(purge(&server, "small"), 200);
+    drop(server);
+    let server = start();
+    wait_until("the small result is erased", || !is_on_disk(cache.path(), &small));
+    let hit = get(&server, "kept");
+    assert_eq!(hit.header("cache-status"), "ferrite-thumbnails; hit; detail=disk");
+    assert_eq!(hit.body, kept);
 }

@@ -8,7 +8,7 @@ use chassis::Configuration as _;
 use tempfile::TempDir;
 use thumbnails::config::Config;
 
-use crate::common::Server;
+use crate::common::{Server, call, wait_until};
 
 const FIXTURES: &str = "tests/fixtures/0.1.0";
 
@@ -67,4 +67,16 @@ fn a_wrong_result_of_the_release_is_corrected_when_it_expires() {
         crate::golden::decode(&response.body).pixel(0, 0)[1] < 200,
         "0.1.0 gave a green of 255"
     );
+}
+
+#[test]
+fn a_purge_erases_the_results_of_a_released_cache() {
+    let (dir, server) = start("1000000h");
+    let mode = |name: &str| std::os::unix::fs::MetadataExt::mode(&dir.path().join(name).metadata().expect("exists")) & 0o777;
+    assert_eq!([mode("cache/purges"), mode("cache/results/segments")], [0o600, 0o700]);
+    assert_eq!(call(&server.status_addr, "DELETE", "/purge/local:///a.png", &[]).status, 200);
+    wait_until("the released segment is erased", || {
+        let segment = std::fs::read(dir.path().join("cache/results/segments/0"));
+        segment.unwrap_or_default().iter().all(|byte| *byte == 0)
+    });
 }
