@@ -3,10 +3,10 @@
 pub mod htpasswd;
 pub mod password;
 
-use std::sync::Arc;
+use std::sync::{Arc, Once};
 
 use ::http::uri::Authority;
-use ::http::{HeaderMap, header};
+use ::http::{HeaderMap, HeaderName, header};
 use base64::Engine as _;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE};
 use blob_store::Key;
@@ -16,6 +16,13 @@ use self::password::PasswordHash;
 use crate::config::{Config, Role, User};
 use crate::error::Error;
 use crate::name::percent_decode;
+
+/// A reverse proxy adds one of these headers.
+static FORWARDING: [HeaderName; 3] = [
+    header::FORWARDED,
+    HeaderName::from_static("x-forwarded-for"),
+    HeaderName::from_static("x-real-ip"),
+];
 
 /// The identity and permissions of the sender of a request.
 #[derive(Clone, Debug)]
@@ -92,6 +99,9 @@ fn matches(pattern: &str, instance: &str) -> bool {
 /// The configured users and roles.
 pub struct Access {
     anonymous: Caller,
+    /// Anonymous callers may write only because the listener is on loopback, so none may come through a proxy.
+    is_local_only: bool,
+    proxy_logged: Once,
     certified: Caller,
     users: Vec<Entry>,
     htpasswd: Option<Htpasswd>,
@@ -113,6 +123,8 @@ impl Access {
     pub fn new(config: &Config) -> Result<Access, String> {
         Ok(Access {
             anonymous: Caller::new("", config.access.anonymous, &[]),
+            is_local_only: config.access.anonymous >= Role::Write && !config.server.allow_insecure,
+            proxy_logged: Once::new(),
             certified: Caller::new("certified", config.tls.client_role, &[]),
             users: config.access.users.iter().map(Entry::new).collect::<Result<_, _>>()?,
             htpasswd: config.access.htpasswd().map(Htpasswd::open).transpose()?,
@@ -139,10 +151,23 @@ impl Access {
             }
         }
         let Some(certificate) = certificate else {
-            return Ok(self.anonymous.clone());
+            return self.anonymous(headers);
         };
         let user = self.users.iter().find(|user| user.certificate == Some(certificate));
         Ok(user.map_or(&self.certified, |user| &user.caller).clone())
+    }
+
+    fn anonymous(&self, headers: &HeaderMap) -> Result<Caller, Error> {
+        if self.is_local_only && FORWARDING.iter().any(|name| headers.contains_key(name)) {
+            self.proxy_logged.call_once(|| {
+                tracing::error!(
+                    "rejecting anonymous requests that come through a proxy, because access.anonymous allows writes: \
+                     set it to \"read\" or \"none\" and add users, or pass --allow-insecure"
+                );
+            });
+            return Err(Error::Unauthenticated);
+        }
+        Ok(self.anonymous.clone())
     }
 
     async fn by_header(&self, value: &str) -> Result<Caller, Error> {

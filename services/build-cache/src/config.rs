@@ -76,7 +76,8 @@ section! { "server",
         /// endpoints. `"*"` allows all names. If the list is empty, only loopback listeners check the `Host` header. Fixed at
         /// start.
         pub allowed_hosts: Vec<String> = Vec::new(),
-        /// Allow anonymous writes, or credentials without TLS, on a non-loopback address. Fixed at start.
+        /// Allow anonymous writes on a non-loopback address or through a proxy, and credentials without TLS on a non-loopback
+        /// address. Fixed at start.
         pub allow_insecure: bool = false,
         /// Maximum number of connections per listener; others wait in the accept queue. 10 to 1000000. Fixed at start.
         pub connections_max: usize = 10_000,

@@ -318,7 +318,7 @@ impl Lane {
     }
 
     /// Runs a request on the tier's threads, for at most one timeout and `extra` further ones.
-    async fn with_timeout<T>(&self, extra: u64, request: impl Future<Output = Result<T, Error>>) -> Result<T, Error> {
+    pub(super) async fn with_timeout<T>(&self, extra: u64, request: impl Future<Output = Result<T, Error>>) -> Result<T, Error> {
         let timeouts = u32::try_from(1 + extra).unwrap_or(u32::MAX);
         let limit = self.limits.timeout.saturating_mul(timeouts);
         tokio::time::timeout(limit, self.threads.run(request))

@@ -10,7 +10,7 @@
 //!   locally first. If that is impossible, it is relayed ([`Tiers::relay`]).
 //! - An outage of a tier drops no queued blob.
 //! - A purge succeeds only if every tier has confirmed it. No tier then returns a blob that any server received earlier, however
-//!   late its send arrives (`purge`). The other servers of a cluster remove their own copies (`purge_log`).
+//!   late its send arrives (`purge`). The other servers of a tier remove their own copies (`purge_log`, `object_log`).
 //! - A write-once entry never replaces the tier's value, however long it was queued.
 //! - Every queue and every wait is bounded.
 //! - Named entries are separate for each instance.
@@ -18,6 +18,7 @@
 mod ferrite;
 mod lane;
 mod object;
+mod object_log;
 mod purge;
 mod purge_log;
 mod queue;
@@ -26,6 +27,7 @@ mod reads;
 use std::sync::Arc;
 use std::time::Duration;
 
+use anyhow::Context as _;
 use blob_store::{Blob, Content, Form, Key, Store};
 use bytes::Bytes;
 use futures::stream::BoxStream;
@@ -39,6 +41,7 @@ pub use purge::{Purge, Purged, TierPurged};
 
 use crate::config::{Config, TierMode};
 use lane::{Lane, spawn_until};
+use object_log::ObjectLog;
 use purge_log::PurgeLog;
 use reads::Flights;
 
@@ -330,15 +333,18 @@ pub struct Tiers {
     flights: Mutex<Flights>,
     /// `None` without a cluster.
     purge_log: Option<Arc<PurgeLog>>,
+    /// `None` without an object store.
+    object_log: Option<Arc<ObjectLog>>,
 }
 
 impl Tiers {
-    /// Starts the configured tiers, which send their queues until `stop` is cancelled. Waits briefly for a cluster to report
+    /// Starts the configured tiers, which send their queues until `stop` is cancelled. Waits briefly for them to report
     /// the purges that this server has missed.
     pub async fn start(config: &Config, store: &Store, stop: &CancellationToken) -> anyhow::Result<Arc<Tiers>> {
         let mut tiers: Vec<(Arc<dyn Tier>, Limits)> = Vec::new();
         let folder = config.store.data_dir.join("tiers");
-        let mut purge_log = None;
+        blob_store::private::restrict(&folder).context("restrict the data directories")?;
+        let (mut purge_log, mut objects) = (None, None);
         if !config.ferrite.endpoints.is_empty() {
             let (tier, limits) = (Arc::new(Ferrite::new(&config.ferrite)), config.ferrite.limits());
             let is_writable = limits.mode != TierMode::Read;
@@ -347,6 +353,7 @@ impl Tiers {
         }
         if !config.upstream.url.is_empty() {
             let tier = Arc::new(Objects::new(&config.upstream)?.with_mount_check(folder.join("objects.directory")));
+            objects = Some(tier.clone());
             tiers.push((tier, config.upstream.limits()));
         }
         if let Some(log) = &purge_log {
@@ -363,14 +370,29 @@ impl Tiers {
             // A server that has seen a directory notices when its share is unmounted.
             let _checked_again_later = tokio::time::timeout(START_CHECK_MAX, lane.check_present()).await;
         }
+        let object_log = objects
+            .zip(lanes.last().cloned())
+            .map(|(objects, lane)| Arc::new(ObjectLog::open(objects, lane, store.clone(), &folder)));
         let tiers = Arc::new(Tiers {
             lanes,
             flights: Mutex::default(),
             purge_log,
+            object_log,
         });
         if let Some(log) = tiers.purge_log.clone() {
             let tiers = tiers.clone();
-            spawn_until(stop, async move { log.follow(&tiers).await });
+            spawn_until(
+                stop,
+                async move { purge_log::follow("ferrite", || log.catch_up(&tiers)).await },
+            );
+        }
+        if let Some(log) = tiers.object_log.clone() {
+            let _retried_later = tokio::time::timeout(ANSWER_MAX, log.catch_up(&tiers)).await;
+            let tiers = tiers.clone();
+            spawn_until(
+                stop,
+                async move { purge_log::follow("objects", || log.catch_up(&tiers)).await },
+            );
         }
         Ok(tiers)
     }

@@ -2,7 +2,7 @@
 //!
 //! An object is a [`Head`] followed by the body. Its path is `PREFIX/cas/ab/<hex>`, `PREFIX/cas-blake3/ab/<hex>` or
 //! `PREFIX/named/<hash of the instance>/ab/<hex>`. The time of a purge is in `PREFIX/purged/key/<hex>` or
-//! `PREFIX/purged/instance/<hash of the instance>`.
+//! `PREFIX/purged/instance/<hash of the instance>`, and the log of purges is `PREFIX/purged/log.json`.
 
 mod directory;
 mod progress;
@@ -21,8 +21,8 @@ use bytes::Bytes;
 use futures::{Stream, StreamExt as _, TryStreamExt as _};
 use object_store::path::Path;
 use object_store::{
-    ClientOptions, GetOptions, GetRange, GetResult, MultipartUpload, ObjectStore, ObjectStoreExt as _, ObjectStoreScheme,
-    PutMode, PutPayload, RetryConfig, UpdateVersion,
+    ClientOptions, GetOptions, GetRange, GetResult, MultipartUpload, ObjectMeta, ObjectStore, ObjectStoreExt as _,
+    ObjectStoreScheme, PutMode, PutPayload, RetryConfig, UpdateVersion,
 };
 use tokio::runtime::Handle;
 use url::{Position, Url};
@@ -31,7 +31,7 @@ use self::directory::{Directory, Require};
 use self::progress::Patience;
 use super::purge::{begin_send, purge_record, purge_time};
 use super::{Body, Error, Found, Head, Id, Purge, Terms, Tier, Ttl, instance_hash};
-use crate::config::UpstreamConfig;
+use crate::config::{TierMode, UpstreamConfig};
 use crate::name::percent_decode;
 
 /// Larger bodies are uploaded in parts of this size. Stores require at least 5 MiB for every part but the last.
@@ -46,6 +46,15 @@ const LOOKUPS: usize = 32;
 const RETRIES: usize = 1;
 /// Attempts to record a purge while other servers record the same one.
 const RECORD_ATTEMPTS_MAX: usize = 8;
+/// A larger log of purges counts as damaged.
+const LOG_BYTES_MAX: u64 = 4 << 20;
+
+/// The log of purges, as it was read.
+#[derive(Clone)]
+pub(super) struct StoredLog {
+    pub bytes: Bytes,
+    meta: ObjectMeta,
+}
 
 /// An object store.
 pub struct Objects {
@@ -54,6 +63,9 @@ pub struct Objects {
     location: String,
     ttl: Ttl,
     patience: Patience,
+    is_writable: bool,
+    /// An ETag changes with every write. That of a directory or an HTTP server may depend only on the time and the size.
+    has_exact_etags: bool,
     /// Completed once the bucket has denied a read.
     denial_logged: Once,
     /// `None` for any other kind of store.
@@ -69,6 +81,7 @@ impl Objects {
         let _no_host = location.set_username("").and_then(|()| location.set_password(None));
         location.set_query(None);
         let (scheme, prefix) = ObjectStoreScheme::parse(&url).with_context(|| format!("upstream.url = {location}"))?;
+        let has_exact_etags = !matches!(scheme, ObjectStoreScheme::Local | ObjectStoreScheme::Http);
         let store = open(scheme, &url, config).context("upstream")?;
         Ok(Objects {
             store,
@@ -76,6 +89,8 @@ impl Objects {
             location: location.to_string(),
             ttl: Ttl(config.ttl.0),
             patience: Patience(config.timeout.0),
+            is_writable: config.mode != TierMode::Read,
+            has_exact_etags,
             denial_logged: Once::new(),
             directory: None,
         })
@@ -84,7 +99,7 @@ impl Objects {
     /// Makes a tier in a directory fail while its share is not mounted. The local file `record` keeps what that needs.
     pub(super) fn with_mount_check(mut self, record: PathBuf) -> Objects {
         if self.location.starts_with("file:") {
-            self.directory = Some(Directory::new(format!("/{}", self.prefix).into(), record));
+            self.directory = Some(Directory::new(format!("/{}", self.prefix).into(), record, self.is_writable));
         }
         self
     }
@@ -94,6 +109,52 @@ impl Objects {
             Some(directory) => self.patience.request(directory.check(require)).await,
             None => Ok(()),
         }
+    }
+
+    /// Creates the top-level folder of `path` in a directory, because the store would let everyone read it.
+    async fn create_folder_of(&self, path: &Path) -> Result<(), Error> {
+        let folder = path.prefix_match(&self.prefix).and_then(|mut parts| parts.next());
+        match self.directory.as_ref().zip(folder) {
+            Some((directory, folder)) => self.patience.request(directory.create(folder.as_ref().to_owned())).await,
+            None => Ok(()),
+        }
+    }
+
+    fn log_path(&self) -> Path {
+        self.prefix.clone().join("purged").join("log.json")
+    }
+
+    /// Returns the log of purges, if there is one. It is not downloaded if it still is the `known` one.
+    pub(super) async fn read_log(&self, known: Option<StoredLog>) -> Result<Option<StoredLog>, Error> {
+        let options = GetOptions {
+            if_none_match: known
+                .as_ref()
+                .and_then(|known| known.meta.e_tag.clone())
+                .filter(|_| self.has_exact_etags),
+            ..GetOptions::default()
+        };
+        let found = match self.open_with(&self.log_path(), options).await {
+            Err(Error::Object(object_store::Error::NotModified { .. })) if known.is_some() => return Ok(known),
+            found => found?,
+        };
+        let Some(found) = found else {
+            return self.check_directory(Require::NotLost).await.map(|()| None);
+        };
+        let meta = found.meta.clone();
+        let bytes = if meta.size <= LOG_BYTES_MAX {
+            self.patience.request(found.bytes()).await?
+        } else {
+            Bytes::new()
+        };
+        Ok(Some(StoredLog { bytes, meta }))
+    }
+
+    /// Writes the log of purges. A store with conditional writes fails with [`Error::Exists`] unless it still has `replaced`.
+    pub(super) async fn write_log(&self, bytes: Bytes, replaced: Option<StoredLog>) -> Result<(), Error> {
+        self.check_present().await?;
+        let (path, mode) = (self.log_path(), replaced.map_or(PutMode::Create, |log| replacing(&log.meta)));
+        self.create_folder_of(&path).await?;
+        self.write(&path, bytes.into(), mode).await
     }
 
     fn folder(&self, content: Content, instance: &str) -> Path {
@@ -124,6 +185,10 @@ impl Objects {
             range,
             ..GetOptions::default()
         };
+        self.open_with(path, options).await
+    }
+
+    async fn open_with(&self, path: &Path, options: GetOptions) -> Result<Option<GetResult>, Error> {
         match self.patience.request(self.store.get_opts(path, options)).await {
             Ok(found) => Ok(Some(found)),
             Err(Error::Object(object_store::Error::NotFound { .. })) => Ok(None),
@@ -160,10 +225,7 @@ impl Objects {
         let Some(found) = self.open(&self.purge_path(what), None).await? else {
             return Ok((None, PutMode::Create));
         };
-        let mode = match (found.meta.e_tag.clone(), found.meta.version.clone()) {
-            (None, None) => PutMode::Overwrite,
-            (e_tag, version) => PutMode::Update(UpdateVersion { e_tag, version }),
-        };
+        let mode = replacing(&found.meta);
         if found.meta.size != size_of::<u64>() as u64 {
             return Ok((None, mode));
         }
@@ -237,6 +299,7 @@ impl Tier for Objects {
             // Content that is present despite a purge was uploaded again, and may be renewed.
             Some(_) | None => {}
         }
+        self.create_folder_of(&path).await?;
         let start = Ok(Bytes::copy_from_slice(&head.encode()));
         let body = futures::stream::iter([start]).chain(body).boxed();
         if head.stored > PART as u64 {
@@ -274,7 +337,9 @@ impl Tier for Objects {
             if recorded_ms >= Some(now_ms) {
                 return Ok(());
             }
-            match self.write(&self.purge_path(what), purge_record(now_ms).into(), mode).await {
+            let path = self.purge_path(what);
+            self.create_folder_of(&path).await?;
+            match self.write(&path, purge_record(now_ms).into(), mode).await {
                 Err(Error::Exists) => {}
                 written => return written,
             }
@@ -308,6 +373,14 @@ impl Tier for Objects {
             found = true;
         }
         Ok(found)
+    }
+}
+
+/// Returns the condition for replacing just this version of an object.
+fn replacing(meta: &ObjectMeta) -> PutMode {
+    match (meta.e_tag.clone(), meta.version.clone()) {
+        (None, None) => PutMode::Overwrite,
+        (e_tag, version) => PutMode::Update(UpdateVersion { e_tag, version }),
     }
 }
 

@@ -102,6 +102,9 @@ impl Tiers {
         if let Some(log) = &self.purge_log {
             log.append(what).await.map_err(|error| failed("ferrite", &error))?;
         }
+        if let Some(log) = &self.object_log {
+            log.append(what).await.map_err(|error| failed("objects", &error))?;
+        }
         self.stop_fetches(what).await;
         Ok(tiers)
     }

@@ -27,7 +27,7 @@ use crate::cache;
 /// The pause between two reads of the log.
 const POLL_EVERY: Duration = Duration::from_secs(2);
 /// How late an entry may appear, by the reader's clock, and still be applied.
-const OVERLAP: Duration = Duration::from_mins(10);
+pub(super) const OVERLAP: Duration = Duration::from_mins(10);
 /// The maximum number of entries that are read again. A burst of purges shortens the overlap.
 const APPLIED_MAX: usize = 10_000;
 
@@ -76,26 +76,6 @@ impl PurgeLog {
         let entry = encode(WallTime::now().0, what);
         self.position.lock().insert(entry.clone());
         self.cluster.append_purge(&entry).await
-    }
-
-    /// Keeps applying new entries.
-    pub(super) async fn follow(&self, tiers: &Tiers) {
-        let mut is_failing = false;
-        loop {
-            tokio::time::sleep(POLL_EVERY).await;
-            let outcome = self.catch_up(tiers).await;
-            match (&outcome, is_failing) {
-                (Ok(()), true) => tracing::info!("the purges of other servers are applied again"),
-                (Err(error), false) => {
-                    tracing::warn!(
-                        error = format!("{error:#}"),
-                        "failed to apply the purges of other servers; retrying"
-                    );
-                }
-                _ => (),
-            }
-            is_failing = outcome.is_err();
-        }
     }
 
     /// Applies the new entries. It may be cancelled, and the next call continues.
@@ -175,28 +155,49 @@ impl Position {
     }
 }
 
+/// Keeps applying the new entries of the log in `tier`.
+pub(super) async fn follow<F: Future<Output = anyhow::Result<()>>>(tier: &'static str, catch_up: impl Fn() -> F) {
+    let mut is_failing = false;
+    loop {
+        tokio::time::sleep(POLL_EVERY).await;
+        let outcome = catch_up().await;
+        match (&outcome, is_failing) {
+            (Ok(()), true) => tracing::info!(tier, "the purges of other servers are applied again"),
+            (Err(error), false) => {
+                tracing::warn!(
+                    tier,
+                    error = format!("{error:#}"),
+                    "failed to apply the purges of other servers; retrying"
+                );
+            }
+            _ => (),
+        }
+        is_failing = outcome.is_err();
+    }
+}
+
 /// The file is not synced: if it is lost, purges are applied again.
-fn replace_file(path: &Path, bytes: &[u8]) -> io::Result<()> {
+pub(super) fn replace_file(path: &Path, bytes: &[u8]) -> io::Result<()> {
     if let Some(folder) = path.parent() {
-        fs::create_dir_all(folder)?;
+        blob_store::private::create_dir(folder)?;
     }
     let new = path.with_extension("new");
     fs::write(&new, bytes)?;
     fs::rename(&new, path)
 }
 
-fn stamp(time_ms: u64) -> String {
+pub(super) fn stamp(time_ms: u64) -> String {
     format!("{time_ms:016x}")
 }
 
-fn encode(time_ms: u64, what: Purge<'_>) -> String {
+pub(super) fn encode(time_ms: u64, what: Purge<'_>) -> String {
     match what {
         Purge::Blob(id) => format!("{}/key/{}", stamp(time_ms), id.key),
         Purge::Instance(instance) => format!("{}/instance/{instance}", stamp(time_ms)),
     }
 }
 
-fn decode(entry: &str) -> Option<Purge<'_>> {
+pub(super) fn decode(entry: &str) -> Option<Purge<'_>> {
     let (_time, what) = entry.split_once('/')?;
     match what.split_once('/')? {
         // The key alone identifies a local blob.

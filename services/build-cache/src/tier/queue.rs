@@ -277,7 +277,7 @@ impl Log {
     fn rewrite<'a>(&mut self, waiting: impl Iterator<Item = (Id<'a>, Terms)>) -> io::Result<()> {
         self.file = None;
         if let Some(folder) = self.path.parent() {
-            fs::create_dir_all(folder)?;
+            blob_store::private::create_dir(folder)?;
         }
         let new = self.path.with_extension("new");
         let mut file = File::create(&new)?;

@@ -122,6 +122,25 @@ fn anonymous_admin_endpoints_reject_a_foreign_host() {
 }
 
 #[test]
+fn a_proxy_does_not_expose_an_unrestricted_cache() {
+    for (config, expected) in [
+        ("", [401, 401]),
+        ("access.anonymous = 'read'", [401, 404]),
+        ("server.allow-insecure = true", [201, 200]),
+    ] {
+        let (_dir, server) = fresh(config);
+        for header in [
+            ("x-forwarded-for", "192.0.2.1"),
+            ("x-real-ip", "192.0.2.1"),
+            ("forwarded", "for=192.0.2.1"),
+        ] {
+            let statuses = ["PUT", "GET"].map(|method| server.call(method, "/ccache/0123abcd", &[header], b"").0);
+            assert_eq!(statuses, expected, "{config} {header:?}");
+        }
+    }
+}
+
+#[test]
 fn grpc_is_not_served_over_http1() {
     let (_dir, server) = fresh("");
     let path = "/build.bazel.remote.execution.v2.Capabilities/GetCapabilities";

@@ -7,6 +7,7 @@ use build_cache::proto::reapi::{GetActionResultRequest, UpdateActionResultReques
 use test_cluster::Cluster;
 
 use crate::common::{digest, fresh, wait_until};
+use crate::tiers::bucket::{Bucket, Fault};
 use crate::tiers::{Site, cluster_tier, files, folder, tier_stat};
 
 /// Makes the tier fail, by putting a file in the place of its directory.
@@ -38,7 +39,70 @@ fn a_purge_fails_until_the_tier_confirms_it() {
 #[test]
 fn a_purge_reaches_the_disks_of_running_and_stopped_servers() {
     let cluster = Cluster::one(&[]);
-    let site = Site::new(|_| cluster_tier(&cluster, ""));
+    assert_purges_reach_every_disk(&Site::new(|_| cluster_tier(&cluster, "")));
+}
+
+#[test]
+fn a_purge_reaches_the_servers_of_a_directory() {
+    assert_purges_reach_every_disk(&Site::new(folder("write-back")));
+}
+
+#[test]
+fn a_purge_reaches_the_servers_of_a_bucket() {
+    let bucket = Bucket::start(Fault::None);
+    assert_purges_reach_every_disk(&Site::new(|_| bucket.section()));
+}
+
+#[test]
+fn a_purge_reaches_the_servers_of_an_http_upstream() {
+    let (_dir, central) = fresh("");
+    assert_purges_reach_every_disk(&Site::new(|_| {
+        format!("[upstream]\nurl = \"{}/dav/shared\"\n", central.url())
+    }));
+}
+
+#[test]
+fn a_purge_reaches_a_reader_that_may_not_list_the_bucket() {
+    let (bucket, path) = (Bucket::start(Fault::NoListing), "/ci/gradle/00");
+    let mut site = Site::new(|_| bucket.section());
+    let writer = site.server("writer");
+    site.tiers += "mode = \"read\"\n";
+    let reader = site.server("reader");
+    assert_eq!(writer.status("PUT", path, b"bad"), 200);
+    wait_until("it is shared", || reader.status("GET", path, b"") == 200);
+    assert_eq!(writer.status("DELETE", &format!("/admin/key{path}"), b""), 200);
+    wait_until("it is purged", || reader.status("GET", path, b"") == 404);
+}
+
+#[test]
+fn an_overwritten_or_damaged_log_is_repaired_and_a_server_that_has_missed_purges_empties_its_disk() {
+    let site = Site::new(folder("write-through"));
+    let (server, log) = (site.server("a"), site.dir.path().join("tier/shared/purged/log.json"));
+    let replace_log = |text: &str| {
+        fs::write(log.with_extension("new"), text).expect("writes");
+        fs::rename(log.with_extension("new"), &log).expect("renames");
+    };
+    let is_logged = |name: &str| {
+        fs::read_to_string(&log)
+            .expect("reads")
+            .contains(&format!("/instance/{name}"))
+    };
+    assert_eq!(server.status("PUT", "/kept/gradle/00", b"good"), 200);
+    assert_eq!(server.status("DELETE", "/admin/instance/one", b""), 200);
+    replace_log(r#"{"dropped":"","entries":[]}"#);
+    wait_until("the entry is written again", || is_logged("one"));
+    replace_log("{");
+    assert_eq!(server.status("DELETE", "/admin/instance/two", b""), 200);
+    assert!(is_logged("one") && is_logged("two"));
+    assert_eq!(server.stats()["store"]["blobs"], 1);
+    drop(server);
+    replace_log(r#"{"dropped":"7000000000000000/instance/unknown","entries":[]}"#);
+    let server = site.server("a");
+    wait_until("the disk is empty", || server.stats()["store"]["blobs"] == 0);
+    assert_eq!(server.call("GET", "/kept/gradle/00", &[], b"").2, b"good");
+}
+
+fn assert_purges_reach_every_disk(site: &Site) {
     let [purging, running, stopped] = ["purging", "running", "stopped"].map(|name| site.server(name));
     let [key, instance, kept] = ["/ci/gradle/00", "/all/gradle/00", "/ci/gradle/01"];
     for path in [key, instance, kept] {

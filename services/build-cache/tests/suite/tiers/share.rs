@@ -1,6 +1,7 @@
 //! A directory on a share that is not mounted is an outage of its tier.
 
 use std::fs;
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
 use crate::common::wait_until;
@@ -92,4 +93,31 @@ fn a_directory_that_was_emptied_or_created_again_is_still_the_tier() {
     assert_eq!(purge(), 503);
     fs::create_dir_all(tier.join("named")).expect("creates");
     assert_eq!(purge(), 200);
+}
+
+#[test]
+fn other_users_can_read_neither_the_share_nor_the_data_directory() {
+    let (site, share) = site_on_share("/cache");
+    let folders = [
+        share.path().join("cache/named"),
+        share.path().join("cache/purged"),
+        site.dir.path().join("a/tiers"),
+        site.dir.path().join("a/segments"),
+    ];
+    // The second start finds the directories open to everyone.
+    for _ in 0..2 {
+        let server = site.server("a");
+        assert_eq!(server.status("PUT", "/cache/00", b"secret"), 200);
+        wait_until("it is sent", || tier_stat(&server, "sent") == 1);
+        assert_eq!(server.status("DELETE", "/admin/key/cache/01", b""), 200);
+        drop(server);
+        for folder in &folders {
+            assert_eq!(
+                folder.metadata().expect("exists").permissions().mode() & 0o007,
+                0,
+                "{folder:?}"
+            );
+            fs::set_permissions(folder, fs::Permissions::from_mode(0o755)).expect("sets the mode");
+        }
+    }
 }
