@@ -1,12 +1,13 @@
 //! Commands, and what the executor and a proxy must know of one before it runs.
 
-use std::sync::LazyLock;
+use std::sync::{Arc, LazyLock};
 
 use bytes::Bytes;
 
 use crate::commands::table::{GROUPS, OUT_OF_SCOPE, arity};
 use crate::commands::{is, parse_integer};
 use crate::context::{Context, Outcome};
+use crate::script::{self, Permissions};
 use crate::{Protocol, Reply};
 
 /// The number of databases that `SELECT` offers.
@@ -61,6 +62,8 @@ pub struct Command {
     pub protocol: Protocol,
     spec: &'static Spec,
     args: Vec<Bytes>,
+    /// Set only for a script.
+    permissions: Option<Arc<Permissions>>,
 }
 
 /// Returns the command with this name, in any case.
@@ -139,7 +142,15 @@ impl Command {
             protocol,
             spec,
             args,
+            permissions: None,
         })
+    }
+
+    /// Limits the commands that a script can call. It has no effect on other commands, which the caller must check itself.
+    pub fn restrict(&mut self, permissions: &Arc<Permissions>) {
+        if self.spec.keys == Keys::Script {
+            self.permissions = Some(Arc::clone(permissions));
+        }
     }
 
     pub fn spec(&self) -> &'static Spec {
@@ -199,7 +210,18 @@ impl Command {
     }
 
     pub(crate) fn with_args(&self, args: Vec<Bytes>) -> Command {
-        Command { args, ..*self }
+        Command {
+            args,
+            permissions: self.permissions.clone(),
+            ..*self
+        }
+    }
+
+    pub(crate) fn run(&self, cx: &mut Context<'_>) -> Outcome {
+        match &self.permissions {
+            None => (self.spec.run)(cx, &self.args),
+            Some(permissions) => script::eval_with(cx, &self.args, Some(permissions)),
+        }
     }
 }
 

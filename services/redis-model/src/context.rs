@@ -3,6 +3,7 @@
 //! Every write to a key rewrites its head, even if it changes only an element. Heads are therefore the only records on which
 //! transactions must conflict. A commit checks that no head which a writing job has read was changed in the meantime, including
 //! the heads of missing keys. That makes transactions serializable, where the cluster alone gives snapshot isolation.
+//! A step that lists keys also depends on heads that it cannot name; see `listing`.
 
 mod commit;
 mod events;
@@ -15,12 +16,13 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use bytes::Bytes;
 use rand::rngs::SmallRng;
 
+use self::listing::Validation;
 pub use self::watch::Watch;
 use crate::collection::ranks::RankChanges;
 use crate::command::Command;
 use crate::database::Shared;
 pub(crate) use crate::error::{Abort, Failure, Outcome};
-use crate::layout::{Layout, Stamp};
+use crate::layout::{Layout, Span, Stamp};
 use crate::pubsub::keyspace::{Classes, Event, Notice};
 use crate::records::Records;
 use crate::storage::Transaction;
@@ -63,6 +65,8 @@ struct JobState {
     reads: Vec<usize>,
     /// The databases whose keys it has listed.
     listed: Vec<u8>,
+    /// The ranges of clients' heads that the current step has listed.
+    step_listed: Vec<Span>,
     /// True if it has written, or has read what an earlier job of the transaction wrote.
     depends_on_commit: bool,
     /// True if it has written for bookkeeping, which does not depend on what it has read.
@@ -107,6 +111,8 @@ pub(crate) struct Context<'a> {
     job: JobState,
     /// The databases whose listing guards the commit must write.
     guards: BTreeSet<u8>,
+    /// `None` unless the transaction can validate ranges.
+    validation: Option<Validation>,
     /// The collections that this transaction created.
     created: BTreeSet<Stamp>,
     /// The collections whose elements were all removed one by one.
@@ -127,6 +133,7 @@ pub(crate) struct Context<'a> {
 
 impl<'a> Context<'a> {
     pub fn new(shared: &'a Shared, transaction: Option<Box<dyn Transaction>>) -> Context<'a> {
+        let is_serializable = transaction.as_ref().is_some_and(|transaction| transaction.is_serializable());
         Context {
             db: 0,
             protocol: Protocol::Resp2,
@@ -144,6 +151,7 @@ impl<'a> Context<'a> {
             has_elements: false,
             job: JobState::default(),
             guards: BTreeSet::new(),
+            validation: is_serializable.then(Validation::default),
             created: BTreeSet::new(),
             drained: BTreeSet::new(),
             removals: BTreeMap::new(),
@@ -178,6 +186,7 @@ impl<'a> Context<'a> {
         self.now_ms = self.now_ms.max(self.shared.now_ms());
         (self.has_written, self.reply_bytes, self.blocked) = (false, 0, None);
         self.job.step_written = Growth::default();
+        self.job.step_listed.clear();
     }
 
     /// Returns true if the running job should leave its remaining steps to another transaction.
@@ -203,7 +212,7 @@ impl<'a> Context<'a> {
         let outer = std::mem::replace(&mut self.command, command.spec().name);
         self.db = command.db;
         let outcome = match &self.fatal {
-            None => (command.spec().run)(self, command.args()),
+            None => command.run(self),
             Some(fatal) => Err(fatal.clone()),
         };
         (self.protocol, self.command) = (protocol, outer);

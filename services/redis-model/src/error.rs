@@ -45,6 +45,8 @@ pub(crate) enum Abort {
     Restart,
     /// A read that started without a transaction needs more than the key's own record.
     NeedsTransaction,
+    /// A step has listed keys and written, which needs a serializable transaction.
+    NeedsValidation,
     Failed(Error),
 }
 
@@ -59,7 +61,7 @@ impl Abort {
     pub fn into_error(self) -> Error {
         match self {
             Abort::Failed(error) => error,
-            Abort::Conflict(_) | Abort::Restart | Abort::NeedsTransaction => Error::Contended,
+            Abort::Conflict(_) | Abort::Restart | Abort::NeedsTransaction | Abort::NeedsValidation => Error::Contended,
         }
     }
 }

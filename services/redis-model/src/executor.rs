@@ -22,6 +22,7 @@ use std::time::Duration;
 
 use base::MonoTime;
 use bytes::Bytes;
+use client::Isolation;
 use parking_lot::{Condvar, Mutex};
 use tokio::sync::oneshot;
 
@@ -84,6 +85,8 @@ pub(crate) struct Job {
     pub bytes: usize,
     /// True if the job can take long, and therefore gets a batch of its own.
     pub is_solitary: bool,
+    /// Only a solitary job is serializable.
+    isolation: Isolation,
     /// Set when a blocking command must stop waiting.
     pub is_withdrawn: Option<Arc<AtomicBool>>,
     /// The order of arrival.
@@ -168,6 +171,7 @@ impl Executor {
     pub fn job(&self, work: Box<dyn Work>, keys: Vec<JobKey>, bytes: usize) -> Job {
         let mut job = Job {
             is_solitary: keys.len() >= queue::BATCH_KEYS_MAX || bytes >= queue::BATCH_BYTES_MAX,
+            isolation: Isolation::Snapshot,
             work,
             keys,
             bytes,

@@ -236,7 +236,10 @@ fn verify(shared: &Shared, records: &[Record], fates: &[Fate]) -> Outcome<()> {
 
 /// Begins a transaction, and reads the keys of `records`.
 fn begin<'a>(shared: &'a Shared, records: &[Record]) -> Outcome<Context<'a>> {
-    let mut cx = Context::new(shared, Some(shared.storage.begin(&BTreeSet::new())?));
+    let mut cx = Context::new(
+        shared,
+        Some(shared.storage.begin(&BTreeSet::new(), client::Isolation::Snapshot)?),
+    );
     cx.prefetch(&Vec::from_iter(records.iter().map(|record| record.name.clone())))?;
     Ok(cx)
 }

@@ -24,6 +24,7 @@ mod structs;
 mod tests;
 mod vm;
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -54,6 +55,35 @@ impl Default for Limits {
             memory_max: 64 << 20,
             may_flush: true,
         }
+    }
+}
+
+/// The commands that a user's scripts may call; see [`Command::restrict`](crate::Command::restrict).
+#[derive(Debug)]
+pub struct Permissions {
+    /// The name of the user in error replies.
+    pub user: String,
+    /// In lowercase. A single subcommand is `command|subcommand`.
+    pub commands: BTreeSet<String>,
+}
+
+impl Permissions {
+    /// Returns the error reply if the command `name`, whose first argument is `first`, is not allowed.
+    fn check(&self, name: &str, first: Option<&Bytes>) -> Result<(), Reply> {
+        let allows_subcommand = |word: &Bytes| {
+            let mut subcommands = self
+                .commands
+                .iter()
+                .filter_map(|allowed| allowed.strip_prefix(name)?.strip_prefix('|'));
+            subcommands.any(|allowed| word.eq_ignore_ascii_case(allowed.as_bytes()))
+        };
+        if self.commands.contains(name) || first.is_some_and(allows_subcommand) {
+            return Ok(());
+        }
+        let user = &self.user;
+        Err(Reply::error(format!(
+            "NOPERM User {user} has no permissions to run the '{name}' command"
+        )))
     }
 }
 
@@ -123,6 +153,11 @@ fn parse_shebang(line: &str) -> Outcome<bool> {
 
 /// Runs `EVAL`, `EVALSHA`, `EVAL_RO` or `EVALSHA_RO`.
 pub(crate) fn eval(cx: &mut Context<'_>, args: &[Bytes]) -> Outcome {
+    eval_with(cx, args, None)
+}
+
+/// Like [`eval`]. With `permissions`, the script can call only their commands.
+pub(crate) fn eval_with(cx: &mut Context<'_>, args: &[Bytes], permissions: Option<&Permissions>) -> Outcome {
     let [name, source_or_sha, key_count, rest @ ..] = args else {
         return Err("ERR wrong number of arguments for 'eval' command".into());
     };
@@ -156,6 +191,7 @@ pub(crate) fn eval(cx: &mut Context<'_>, args: &[Bytes]) -> Outcome {
     let mut host = api::Host {
         is_read_only: is_read_only || script.declares_no_writes == Some(true),
         may_flush: limits.may_flush,
+        permissions,
         read_ahead: Default::default(),
         cx,
     };

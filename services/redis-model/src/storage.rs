@@ -8,7 +8,7 @@ pub(crate) mod stalls;
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use client::KeyRange;
+use client::{Isolation, KeyRange};
 
 use crate::clock::Clock;
 use crate::error::Abort;
@@ -24,7 +24,7 @@ pub(crate) type RecordMap = BTreeMap<Bytes, Option<Bytes>>;
 pub(crate) trait Storage: Send + Sync {
     /// Begins a transaction. It is optimistic if `locks` is empty. Otherwise it waits for those keys and locks them.
     /// The clock is set afterwards.
-    fn begin(&self, locks: &BTreeSet<Bytes>) -> Result<Box<dyn Transaction>, Abort>;
+    fn begin(&self, locks: &BTreeSet<Bytes>, isolation: Isolation) -> Result<Box<dyn Transaction>, Abort>;
 
     fn clock(&self) -> &Clock;
 
@@ -46,6 +46,9 @@ pub(crate) trait Transaction {
     /// Returns a number that no other transaction has.
     fn id(&self) -> u64;
 
+    /// Returns true if it began with [`Isolation::Serializable`].
+    fn is_serializable(&self) -> bool;
+
     /// Returns the records that exist, in any order.
     fn get(&mut self, keys: Vec<Bytes>) -> Result<Vec<Pair>, Abort>;
 
@@ -57,6 +60,10 @@ pub(crate) trait Transaction {
 
     /// Like a forward [`Transaction::scan`], but leaves the values empty.
     fn scan_keys(&mut self, span: &Span, limit: usize) -> Result<(Vec<Pair>, bool), Abort>;
+
+    /// Makes the commit conflict if a scan of one of `spans` would then find other records. They are disjoint and in order. The
+    /// transaction must be serializable, and validates no other read.
+    fn validate(&mut self, spans: Vec<Span>) -> Result<(), Abort>;
 
     /// Lets the commit use the space that a store keeps in reserve for removing data.
     fn allow_almost_full(&mut self);

@@ -13,7 +13,8 @@ use crate::value::Value;
 impl Context<'_> {
     /// Returns the heads that the commit checks. An attempt after a conflict locks them first.
     pub fn checked_heads(&self) -> impl Iterator<Item = &Bytes> {
-        self.slots.iter().filter(|slot| slot.is_checked).map(|slot| &slot.head)
+        let read = self.slots.iter().filter(|slot| slot.is_checked).map(|slot| &slot.head);
+        read.chain(self.validation.iter().flat_map(|validation| &validation.heads))
     }
 
     /// Commits, and returns the new stamp of each head that was written, or `None` if the key was deleted.
@@ -65,6 +66,9 @@ impl Context<'_> {
             let stored = transaction.get(vec![guard.clone()])?.pop().map(|(_, value)| value);
             reads.push((guard.clone(), stored));
             writes.push((guard, Some(transaction.id().to_be_bytes().to_vec().into())));
+        }
+        if let Some(validation) = self.validation {
+            self.records.transaction()?.validate(validation.into_spans())?;
         }
         if !self.adds_data {
             self.records.transaction()?.allow_almost_full();

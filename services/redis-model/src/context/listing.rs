@@ -1,15 +1,41 @@
 //! Lists the keys of a database in order, from its heads and the transaction's own writes.
+//!
+//! **Problem.** A script finds no key with `KEYS lock:*`, and writes `lock:a`. Meanwhile a plain `SET` creates `lock:b`. The two
+//! have no head in common, so both commit, and the script has acted on a listing that no longer holds.
+//!
+//! **Rule.** If one step lists keys and writes, the cluster validates the listed ranges at the commit timestamp. That takes a
+//! serializable transaction, so the first such step aborts an ordinary one, and its job runs again alone. Writers of the
+//! listed keys do nothing for this, and other transactions validate nothing.
+//!
+//! **Progress.** The validation fails after any write in a range, even one that only changes a value. The next attempt therefore
+//! locks the listed heads, which leaves only new keys to conflict with. Every job that lists keys and depends on its commit also
+//! writes the database's *guard*, so that such jobs take turns.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
-use super::{Context, Failure, Outcome};
+use super::{Abort, Context, Failure, Outcome};
+use crate::DATABASES;
 use crate::layout::{Direction, Span};
+use crate::storage::Pair;
 use crate::value::{Head, Kind};
 
 /// The number of keys that a command which reads all of them takes at a time.
 const PAGE_KEYS: usize = 1024;
+/// Locking a head reads it. This limits the listed heads that an attempt locks, where each counts at least [`HEAD_BYTES_MIN`].
+const LOCKED_BYTES_MAX: usize = 4 << 20;
+const HEAD_BYTES_MIN: usize = 1 << 10;
+
+/// What a serializable transaction has listed.
+#[derive(Default)]
+pub(super) struct Validation {
+    /// The ranges that must not change before the commit. They can overlap.
+    spans: Vec<Span>,
+    /// The first listed heads, for the next attempt to lock.
+    pub heads: BTreeSet<Bytes>,
+    head_bytes: usize,
+}
 
 /// A key that exists.
 pub(crate) struct Listed {
@@ -17,7 +43,40 @@ pub(crate) struct Listed {
     pub kind: Kind,
 }
 
+impl Validation {
+    /// Returns the ranges in order, and joins those that touch.
+    pub fn into_spans(mut self) -> Vec<Span> {
+        self.spans.sort_by(|a, b| a.start.cmp(&b.start));
+        self.spans.dedup_by(|next, last| {
+            let touches = next.start <= last.end;
+            if touches && next.end > last.end {
+                last.end = next.end.clone();
+            }
+            touches
+        });
+        self.spans
+    }
+
+    fn on_heads(&mut self, records: &[Pair]) {
+        for (head, record) in records {
+            // A slice would keep the whole response in memory.
+            if self.head_bytes < LOCKED_BYTES_MAX && self.heads.insert(Bytes::copy_from_slice(head)) {
+                self.head_bytes += HEAD_BYTES_MIN.max(head.len() + record.len());
+            }
+        }
+    }
+}
+
 impl Context<'_> {
+    /// Ends a client's command, script or `EXEC`. If it has listed keys and written, the commit will validate the listing.
+    pub fn end_step(&mut self) -> Result<(), Abort> {
+        if self.has_written && !self.job.step_listed.is_empty() {
+            let validation = self.validation.as_mut().ok_or(Abort::NeedsValidation)?;
+            validation.spans.append(&mut self.job.step_listed);
+        }
+        Ok(())
+    }
+
     /// Examines up to `limit` keys of the selected database from the start of `span`, and returns those that exist. Removes the
     /// examined range from `span`, which must lie within [`Layout::heads`](crate::layout::Layout::heads).
     pub fn list(&mut self, span: &mut Span, limit: usize) -> Outcome<Vec<Listed>> {
@@ -30,6 +89,12 @@ impl Context<'_> {
         let (records, is_complete) = self.records.transaction()?.scan(&examined, Direction::Forward, limit)?;
         if let Some((last, _)) = records.last().filter(|_| !is_complete) {
             examined.end = crate::layout::successor(last);
+        }
+        if self.db < DATABASES {
+            self.job.step_listed.push(examined.clone());
+            if let Some(validation) = &mut self.validation {
+                validation.on_heads(&records);
+            }
         }
         for (key, record) in records {
             let head = Head::decode(record).ok_or_else(|| Failure::corrupt("key"))?;

@@ -22,7 +22,7 @@ impl Context<'_> {
         if self.script_get(sha)?.is_some() {
             return Ok(());
         }
-        self.in_db(SCRIPT_DB, |cx| {
+        self.write_aside(SCRIPT_DB, |cx| {
             cx.save(&Bytes::copy_from_slice(sha), Value::from_string(source))
         })
     }

@@ -144,7 +144,10 @@ impl Work for Pipeline {
                 continue;
             }
             match step.run(cx) {
-                Ok(reply) => self.replies.push(reply),
+                Ok(reply) => {
+                    cx.end_step()?;
+                    self.replies.push(reply);
+                }
                 Err(Failure::Abort(abort)) => return Err(abort),
                 // There is no undo log. The whole batch runs again, without this step.
                 Err(Failure::Discard(text) | Failure::Reply(text)) => {

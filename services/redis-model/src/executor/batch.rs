@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use base::MonoTime;
 use bytes::Bytes;
+use client::Isolation;
 
 use super::waiters::Stamps;
 use super::{Access, Job, Progress};
@@ -96,7 +97,8 @@ impl Group<'_> {
     }
 
     fn attempt(&mut self, report: &mut Report) -> Result<(), Abort> {
-        let mut cx = Context::new(self.shared, Some(self.shared.storage.begin(&self.locks)?));
+        let isolation = self.jobs[0].isolation;
+        let mut cx = Context::new(self.shared, Some(self.shared.storage.begin(&self.locks, isolation)?));
         let keys = self.jobs.iter().flat_map(|job| &job.keys);
         cx.load(keys.map(|key| (key.head.clone(), key.name.clone())).collect())?;
         if cx.has_elements() {
@@ -108,7 +110,16 @@ impl Group<'_> {
         // For each job that waits for the commit, the stamps that it saw if it is blocked.
         let mut blocked: Vec<Option<Stamps>> = Vec::new();
         while let Some(job) = self.jobs.get_mut(blocked.len()) {
-            let progress = job.work.run(&mut cx)?;
+            let progress = match job.work.run(&mut cx) {
+                // A busy range can fail many validations, which must not hold up the other jobs.
+                Err(Abort::NeedsValidation) => {
+                    let mut job = self.jobs.remove(blocked.len());
+                    (job.is_solitary, job.isolation) = (true, Isolation::Serializable);
+                    self.shared.executor.submit(job);
+                    return Err(Abort::Restart);
+                }
+                progress => progress?,
+            };
             let needs_commit = cx.end_job();
             if progress == Progress::Blocked {
                 let stamp = |head: &Bytes| (head.clone(), cx.cached(head).map(|value| value.stamp));

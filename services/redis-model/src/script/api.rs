@@ -7,7 +7,7 @@ use mlua::{Lua, MultiValue, Result, Value};
 
 use super::library::{Call, Library, State, as_number};
 use super::read_ahead::ReadAhead;
-use super::{convert, sha1_hex};
+use super::{Permissions, convert, sha1_hex};
 use crate::command::accepts;
 use crate::commands::table::arity;
 use crate::context::{Context, Failure, Outcome};
@@ -36,6 +36,7 @@ pub struct Host<'a, 'cx> {
     pub cx: &'a mut Context<'cx>,
     pub is_read_only: bool,
     pub may_flush: bool,
+    pub permissions: Option<&'a Permissions>,
     pub read_ahead: ReadAhead,
 }
 
@@ -79,7 +80,12 @@ impl Host<'_, '_> {
             Some((spec, _)) if !self.may_flush && matches!(spec.name, "flushdb" | "flushall") => {
                 "ERR scripts may not flush: set admin = true in the pool's configuration"
             }
-            Some(_) => return Command::parse(words, self.cx.db, protocol),
+            Some((spec, _)) => {
+                if let Some(permissions) = self.permissions {
+                    permissions.check(spec.name, words.get(1))?;
+                }
+                return Command::parse(words, self.cx.db, protocol);
+            }
         };
         Err(Reply::error(problem))
     }

@@ -1,11 +1,11 @@
 //! Storage in a Ferrite or TiKV cluster, through `client`.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
 use base::{MonoTime, Ts, WallTime};
 use bytes::Bytes;
-use client::{AbortKind, ClientOptions, Hint, KeyRange, RawClient, ScanOptions, Snapshot, TxnClient, TxnOptions};
+use client::{AbortKind, ClientOptions, Hint, Isolation, KeyRange, RawClient, ScanOptions, Snapshot, TxnClient, TxnOptions};
 use futures::stream::{self, BoxStream};
 use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _};
 use tokio::runtime::{Builder, Handle, Runtime};
@@ -15,12 +15,14 @@ use super::gather::Gatherer;
 use super::{Pair, RecordMap, Storage, Transaction, stalls};
 use crate::clock::{Clock, Reading};
 use crate::error::{Abort, Error};
-use crate::layout::{Direction, Span};
+use crate::layout::{Direction, Span, successor};
 
 /// A scan returns early when it has read this much.
 const SCAN_BYTES_MAX: usize = 4 << 20;
 /// Concurrent requests that delete raw records.
 const RAW_REMOVALS_MAX: usize = 64;
+/// Concurrent scans of the ranges that a commit validates.
+const VALIDATED_SCANS_MAX: usize = 32;
 
 /// Clients that connect on first use, on the runtime of the first caller.
 pub(crate) struct Clients {
@@ -46,6 +48,7 @@ struct ClusterTransaction {
     /// `None` after the commit.
     inner: Option<client::Transaction>,
     id: u64,
+    isolation: Isolation,
     /// The records that a pessimistic transaction locked at its start.
     locked: RecordMap,
     /// A pessimistic transaction takes its snapshot after its locks, so that elements match the heads that it has locked.
@@ -128,12 +131,15 @@ impl Drop for Cluster {
 }
 
 impl Storage for Cluster {
-    fn begin(&self, locks: &BTreeSet<Bytes>) -> Result<Box<dyn Transaction>, Abort> {
+    fn begin(&self, locks: &BTreeSet<Bytes>, isolation: Isolation) -> Result<Box<dyn Transaction>, Abort> {
         if !self.clock.is_set() {
             self.set_clock()?;
         }
         self.run(async {
-            let client = self.clients.txn().await?.clone();
+            let mut client = self.clients.txn().await?.clone();
+            if isolation == Isolation::Serializable {
+                client = client.with_isolation(isolation);
+            }
             let mut inner = client.begin(TxnOptions {
                 pessimistic: !locks.is_empty(),
                 // Every command of a transaction arrived before its start timestamp was taken. Any commit timestamp above
@@ -153,6 +159,7 @@ impl Storage for Cluster {
                 client,
                 inner: Some(inner),
                 id: start_ts.0,
+                isolation,
                 locked,
                 record_bytes: 0,
             }) as Box<dyn Transaction>)
@@ -229,6 +236,27 @@ impl ClusterTransaction {
         wait(&self.handle, read_page(pairs, options.limit))
     }
 
+    /// Returns the parts of `spans` around the locked records that were written between the start timestamp and their locks.
+    ///
+    /// The client validates a range since the start timestamp, so such a record would fail every attempt that has waited for its
+    /// lock. It needs no validation: the snapshot is later than the lock, and the lock lasts until the commit.
+    async fn around_late_writes(&self, spans: Vec<Span>) -> Result<Vec<Span>, client::Error> {
+        let (start, mut parts) = (self.client.snapshot(Ts(self.id)), Vec::new());
+        for mut span in spans {
+            let locked = self.locked.range(span.start.clone()..span.end.clone());
+            let keys = Vec::from_iter(locked.clone().map(|(key, _)| key.clone()));
+            if !keys.is_empty() {
+                let earlier = BTreeMap::from_iter(get_in_parts(&keys, async |keys| start.batch_get(keys).await).await?);
+                for (key, _) in locked.filter(|(key, value)| earlier.get(*key) != value.as_ref()) {
+                    parts.push(Span::new(std::mem::replace(&mut span.start, successor(key)), key.clone()));
+                }
+            }
+            parts.push(span);
+        }
+        parts.retain(|part| !part.is_empty());
+        Ok(parts)
+    }
+
     /// Locks what a pessimistic transaction has not locked yet, and checks that what it read there is still current.
     async fn lock_rest(&self, inner: &mut client::Transaction, reads: &RecordMap, writes: &RecordMap) -> Result<(), Abort> {
         let rest = reads
@@ -240,7 +268,7 @@ impl ClusterTransaction {
             return Ok(inner.lock_keys(rest).await?);
         }
         let found = inner.batch_get_for_update(rest.iter().cloned()).await?;
-        let found: std::collections::BTreeMap<Bytes, Bytes> = found.into_iter().collect();
+        let found: BTreeMap<Bytes, Bytes> = found.into_iter().collect();
         let has_changed = |key: &Bytes| reads.get(key).is_some_and(|read| read.as_ref() != found.get(key));
         rest.into_iter()
             .find(has_changed)
@@ -251,6 +279,10 @@ impl ClusterTransaction {
 impl Transaction for ClusterTransaction {
     fn id(&self) -> u64 {
         self.id
+    }
+
+    fn is_serializable(&self) -> bool {
+        self.isolation == Isolation::Serializable
     }
 
     fn get(&mut self, mut keys: Vec<Bytes>) -> Result<Vec<Pair>, Abort> {
@@ -300,6 +332,29 @@ impl Transaction for ClusterTransaction {
             keys_only: true,
         };
         Ok(self.read_page(span, options)?)
+    }
+
+    fn validate(&mut self, spans: Vec<Span>) -> Result<(), Abort> {
+        assert!(self.is_serializable(), "only a serializable transaction validates ranges");
+        let (snapshot, start_ts) = (&self.snapshot()?, Ts(self.id));
+        let inner = self.inner.as_ref().expect("the transaction has not committed");
+        let options = ScanOptions {
+            keys_only: true,
+            ..ScanOptions::default()
+        };
+        let scan = |span: Span| async move {
+            // The client validates the scans that went through its transaction.
+            let records = count(inner.scan(span.start.clone()..span.end.clone(), options)).await?;
+            // A later snapshot can have a record that exists neither at the start nor at the commit.
+            if snapshot.ts() != start_ts && count(snapshot.scan(span.start..span.end, options)).await? != records {
+                return Err(Abort::Conflict(None));
+            }
+            Ok(())
+        };
+        wait(&self.handle, async {
+            let parts = stream::iter(self.around_late_writes(spans).await?);
+            parts.map(Ok).try_for_each_concurrent(VALIDATED_SCANS_MAX, scan).await
+        })
     }
 
     fn allow_almost_full(&mut self) {
@@ -365,6 +420,10 @@ async fn get_in_parts(
         }
     }
     Ok(pairs)
+}
+
+async fn count(pairs: BoxStream<'static, Result<Pair, client::Error>>) -> Result<usize, client::Error> {
+    pairs.try_fold(0, async |count, _| Ok(count + 1)).await
 }
 
 /// Reads up to `limit` pairs. After [`SCAN_BYTES_MAX`], it takes only those that have already arrived.

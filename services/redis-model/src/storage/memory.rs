@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use base::{MonoTime, WallTime};
 use bytes::Bytes;
-use client::KeyRange;
+use client::{Isolation, KeyRange};
 use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use super::{Pair, RecordMap, Storage, Transaction, stalls};
@@ -46,6 +46,10 @@ pub(crate) struct State {
     pub is_restoring: bool,
     /// A transaction that reads this record waits for so long.
     pub outage: Option<(Bytes, Duration)>,
+    /// The next serializable transaction that reads this record waits for [`Memory::resume`].
+    pub pause_serializable: Option<Bytes>,
+    pub is_paused: bool,
+    pub serializable_begins: u64,
     /// How far the cluster's clock is behind this machine's.
     pub behind_ms: u64,
 }
@@ -54,12 +58,20 @@ struct MemoryTransaction {
     memory: Memory,
     start_ts: u64,
     locks: BTreeSet<Bytes>,
+    /// `None` unless it is serializable.
+    validated: Option<Vec<Span>>,
     allow_almost_full: bool,
 }
 
 impl Memory {
     pub fn state(&self) -> MutexGuard<'_, State> {
         self.0.0.lock()
+    }
+
+    #[cfg(test)]
+    pub fn resume(&self) {
+        self.state().is_paused = false;
+        self.0.1.notify_all();
     }
 }
 
@@ -90,7 +102,7 @@ fn visible(versions: &[(u64, Option<Bytes>)], ts: u64) -> Option<Bytes> {
 }
 
 impl Storage for Memory {
-    fn begin(&self, locks: &BTreeSet<Bytes>) -> Result<Box<dyn Transaction>, Abort> {
+    fn begin(&self, locks: &BTreeSet<Bytes>, isolation: Isolation) -> Result<Box<dyn Transaction>, Abort> {
         if !self.clock().is_set() {
             self.set_clock()?;
         }
@@ -98,11 +110,13 @@ impl Storage for Memory {
         state.check_open()?;
         self.0.1.wait_while(&mut state, |state| !state.locked.is_disjoint(locks));
         state.locked.extend(locks.iter().cloned());
+        state.serializable_begins += u64::from(isolation == Isolation::Serializable);
         state.clock += 1;
         Ok(Box::new(MemoryTransaction {
             memory: self.clone(),
             start_ts: state.clock,
             locks: locks.clone(),
+            validated: (isolation == Isolation::Serializable).then(Vec::new),
             allow_almost_full: false,
         }))
     }
@@ -180,10 +194,18 @@ impl Transaction for MemoryTransaction {
         self.start_ts
     }
 
+    fn is_serializable(&self) -> bool {
+        self.validated.is_some()
+    }
+
     fn get(&mut self, keys: Vec<Bytes>) -> Result<Vec<Pair>, Abort> {
         let mut state = self.memory.state();
         if let Some((_, time)) = state.outage.take_if(|(key, _)| keys.contains(key)) {
             stalls::measure(|| self.memory.0.1.wait_while_for(&mut state, |_| true, time));
+        }
+        if self.is_serializable() && state.pause_serializable.take_if(|key| keys.contains(key)).is_some() {
+            state.is_paused = true;
+            stalls::measure(|| self.memory.0.1.wait_while(&mut state, |state| state.is_paused));
         }
         let pairs = state.get(keys, self.start_ts);
         state.check_read(0, &pairs).map(|()| pairs)
@@ -204,6 +226,14 @@ impl Transaction for MemoryTransaction {
         self.read_page(span, Direction::Forward, limit, true)
     }
 
+    fn validate(&mut self, spans: Vec<Span>) -> Result<(), Abort> {
+        self.validated
+            .as_mut()
+            .expect("the transaction is serializable")
+            .extend(spans);
+        Ok(())
+    }
+
     fn allow_almost_full(&mut self) {
         self.allow_almost_full = true;
     }
@@ -216,6 +246,13 @@ impl Transaction for MemoryTransaction {
         for key in reads.keys().chain(writes.keys()).filter(|key| !self.locks.contains(*key)) {
             let last = state.records.get(key).and_then(|versions| versions.last());
             if state.locked.contains(key) || last.is_some_and(|(commit_ts, _)| *commit_ts > self.start_ts) {
+                return Err(Abort::Conflict(Some(key.clone())));
+            }
+        }
+        for span in self.validated.iter().flatten() {
+            let mut records = state.records.range(span.start.clone()..span.end.clone());
+            let changed = records.find(|(_, versions)| versions.last().is_some_and(|(commit_ts, _)| *commit_ts > self.start_ts));
+            if let Some((key, _)) = changed {
                 return Err(Abort::Conflict(Some(key.clone())));
             }
         }

@@ -193,3 +193,53 @@ fn features_out_of_scope_are_named() {
         );
     }
 }
+
+/// Runs `step`, which must read the undeclared key `pause`, and lets another proxy run `plain` during that read.
+async fn interleave_step(step: Step, plain: &str) -> String {
+    let memory = Memory::default();
+    let (one, other) = (open_quiet(&memory), open_quiet(&memory));
+    other.pipeline(&["set job:1 x", "set job:2 x"]).await;
+    let pause = one.database().shared().layout.head(0, b"pause");
+    // The first run finds out that it must be validated, so only the second one is paused.
+    memory.state().pause_serializable = Some(pause);
+    let meanwhile = async {
+        eventually(|| memory.state().is_paused).await;
+        other.run(plain).await;
+        memory.resume();
+    };
+    let (replies, ()) = futures::join!(one.execute(vec![step]), meanwhile);
+    replies.expect("commits");
+    one.run("get count").await
+}
+
+#[tokio::test]
+async fn a_script_that_lists_and_writes_notices_plain_commands() {
+    for (listing, plain, count) in [
+        ("#redis.call('keys','job:*')", "set job:3 x", "3"),
+        ("#redis.call('keys','job:*')", "del job:2", "1"),
+        ("#redis.call('keys','job:*')", "set job:2 y", "2"),
+        ("#redis.call('scan',0)[2]", "set job:3 x", "3"),
+        ("redis.call('dbsize')", "set other x", "3"),
+    ] {
+        let script = format!("eval redis.call('set','count',{listing})redis.call('get','pause') 0");
+        assert_eq!(
+            interleave_step(Step::Command(command(&script)), plain).await,
+            count,
+            "{listing}, {plain}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn only_a_step_that_lists_and_writes_is_validated() {
+    let memory = Memory::default();
+    let proxy = open_quiet(&memory);
+    proxy.pipeline(&["mset a 1 b 2", "keys *", "scan 0 count 1", "set c 3"]).await;
+    proxy.run("eval redis.call('scan',redis.call('scan',0,'count',1)[1]) 0").await;
+    proxy.run("eval redis.call('set','d',4) 0").await;
+    proxy.run("script flush").await;
+    proxy.run("flushdb").await;
+    assert_eq!(memory.state().serializable_begins, 0);
+    assert_eq!(proxy.exec(Vec::new(), &["incr a", "dbsize"]).await, "[1 1]");
+    assert_eq!(memory.state().serializable_begins, 1);
+}
