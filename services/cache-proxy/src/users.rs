@@ -4,10 +4,11 @@ use std::sync::{Arc, LazyLock, OnceLock};
 
 use rand::rngs::SysRng;
 use rand::{RngExt as _, TryRng as _};
+use redis_model::script::Permissions;
 use sha2::{Digest as _, Sha256};
 use tokio::sync::Semaphore;
 
-use crate::command::Table;
+use crate::command::{Command, Table};
 use crate::config::UserConfig;
 
 /// The hash iterations for a password. They cost an attacker some milliseconds for each guess, and a real client at most once per
@@ -103,6 +104,39 @@ pub fn is_known(table: &Table, word: &str) -> bool {
     }
 }
 
+/// What the scripts of a user with a list of commands may do.
+#[derive(Clone, Debug)]
+pub struct ScriptLimits {
+    /// A Ferrite pool checks each call against these.
+    pub permissions: Arc<Permissions>,
+    /// A command that the user lacks, and with which a read-only script could reach data.
+    pub missing_read: Option<String>,
+    /// The same for the further commands of a script that can write.
+    pub missing_write: Option<String>,
+    /// True if the user has any write command.
+    pub may_write: bool,
+}
+
+impl ScriptLimits {
+    fn new(user: &str, table: &Table, is_allowed: impl Fn(&Command) -> bool) -> ScriptLimits {
+        let callable = || table.commands().iter().filter(|command| !command.is_in_group("scripting"));
+        let missing = |is_needed: fn(&Command) -> bool| {
+            let missing = callable().find(|command| is_needed(command) && !is_allowed(command));
+            missing.map(|command| command.name.clone())
+        };
+        let allowed = callable().filter(|command| is_allowed(command) || command.name == "ping");
+        ScriptLimits {
+            permissions: Arc::new(Permissions {
+                user: user.into(),
+                commands: allowed.map(|command| command.name.clone()).collect(),
+            }),
+            missing_read: missing(|command| command.is_readonly() || command.name == "select"),
+            missing_write: missing(|command| command.is_write || matches!(command.name.as_str(), "publish" | "spublish")),
+            may_write: callable().any(|command| command.is_write && is_allowed(command)),
+        }
+    }
+}
+
 /// A user's credentials and permissions.
 #[derive(Clone, Debug)]
 pub struct User {
@@ -115,6 +149,8 @@ pub struct User {
     /// The allowed commands as configured.
     named: Vec<String>,
     prefixes: Vec<Vec<u8>>,
+    /// `None` if all commands are allowed.
+    pub scripts: Option<ScriptLimits>,
     /// Requests per second. 0 means no limit.
     pub rate: u32,
 }
@@ -122,7 +158,7 @@ pub struct User {
 impl User {
     /// Builds a user from a validated configuration.
     pub fn new(config: &UserConfig, table: &Table) -> User {
-        let is_named = |command: &crate::command::Command| {
+        let is_named = |command: &Command| {
             config.commands.iter().any(|word| match word.strip_prefix('@') {
                 Some("read") => command.is_readonly(),
                 Some("write") => command.is_write,
@@ -140,6 +176,7 @@ impl User {
             commands: (!config.commands.is_empty()).then(|| table.commands().iter().map(is_named).collect()),
             named: config.commands.clone(),
             prefixes: config.keys.iter().map(|prefix| prefix.clone().into_bytes()).collect(),
+            scripts: (!config.commands.is_empty()).then(|| ScriptLimits::new(&config.name, table, is_named)),
             rate: config.rate,
         }
     }

@@ -95,6 +95,15 @@ const HANDLINGS: &[(&str, Handling, &str)] = &[
     ("refuse", Handling::Reject, "refused"),
 ];
 
+/// How a command reaches keys that it does not name.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Indirect {
+    /// It runs a script or a function.
+    Script,
+    /// Through the patterns of `BY` and `GET`.
+    Sort,
+}
+
 /// Where the keys begin.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Begin {
@@ -130,6 +139,7 @@ pub struct Command {
     pub is_write: bool,
     pub is_read: bool,
     pub handling: Handling,
+    pub indirect: Option<Indirect>,
     /// Comma-separated groups, such as `string`.
     pub groups: String,
     keys: Vec<KeySpec>,
@@ -226,7 +236,7 @@ impl Command {
 }
 
 /// Returns true if a server reads `arg` as the option `word`. Servers ignore case, and compare only up to the first NUL.
-fn is_option(arg: &[u8], word: &[u8]) -> bool {
+pub(crate) fn is_option(arg: &[u8], word: &[u8]) -> bool {
     let seen = arg.split(|byte| *byte == 0).next().unwrap_or_default();
     seen.eq_ignore_ascii_case(word)
 }
@@ -498,8 +508,14 @@ fn command(
             limit: 0,
         },
     };
+    let indirect = match name.strip_suffix("_ro").unwrap_or(&name) {
+        "eval" | "evalsha" | "fcall" => Some(Indirect::Script),
+        "sort" => Some(Indirect::Sort),
+        _ => None,
+    };
     Command {
         name,
+        indirect,
         arity,
         is_write,
         is_read,

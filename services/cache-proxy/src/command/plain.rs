@@ -41,7 +41,8 @@ const NAME_MAX: usize = 7;
 impl PlainCommands {
     /// Builds the table from those `commands` that qualify.
     pub fn of(commands: &[Command]) -> PlainCommands {
-        let is_plain = |command: &Command| command.is_first_key && command.handling == Handling::Key;
+        let is_plain =
+            |command: &Command| command.is_first_key && command.handling == Handling::Key && command.indirect.is_none();
         let plain = commands.iter().enumerate().filter(|(_, command)| is_plain(command));
         let named: Vec<Plain> = plain
             .flat_map(|(index, command)| {
@@ -126,7 +127,7 @@ mod tests {
         for name in ["get", "GET", "set", "HGETALL", "expire"] {
             assert!(find(name).is_some(), "{name}");
         }
-        for name in ["Get", "get\0", "", "mget", "multi", "blpop", "object", "getrange"] {
+        for name in ["Get", "get\0", "", "mget", "multi", "blpop", "object", "getrange", "sort_ro"] {
             assert!(find(name).is_none(), "{name}");
         }
     }

@@ -162,13 +162,16 @@ impl Session {
         }
         let bytes = Bytes::copy_from_slice(request.bytes);
         let args = request.args.iter().map(|arg| bytes.slice_ref(arg.of(&bytes)));
-        let parsed = match redis_model::Command::parse(args.collect(), db as u8, self.protocol()) {
+        let mut parsed = match redis_model::Command::parse(args.collect(), db as u8, self.protocol()) {
             Ok(parsed) => parsed,
             Err(Reply::Error(text)) if !text.starts_with(b"ERR unknown command") => {
                 return self.reject_in_multi(&String::from_utf8_lossy(&text));
             }
             Err(_) => return self.reject_in_multi(&format!("ERR command '{}' is not supported on a Ferrite pool", command.name)),
         };
+        if let Some(scripts) = self.user.as_ref().and_then(|user| user.scripts.as_ref()) {
+            parsed.restrict(&scripts.permissions);
+        }
         if self.ferrite.is_in_multi() {
             return self.queue_in_multi(parsed, request, record);
         }

@@ -5,6 +5,7 @@ mod clients;
 mod dedicated;
 pub(crate) mod fast;
 mod ferrite;
+mod indirect;
 mod info;
 mod invalidation;
 mod local;
@@ -353,7 +354,10 @@ impl Session {
         let record = RequestRecord::new(index).with_key(key);
         self.pool.meter.check_size(key, request.bytes.len());
         let earlier = self.mailbox.numbers();
-        let flow = self.dispatch(&view, request, command, record);
+        let flow = match command.indirect {
+            Some(indirect) if view.store.is_none() => self.dispatch_indirect(&view, request, command, indirect, record),
+            _ => self.dispatch(&view, request, command, record),
+        };
         if view.topology.is_cluster() && flow == Flow::Done && command.handling != Handling::Local {
             let keys = self.keys.iter().map(|at| request.arg(*at as usize));
             let mut order = self.mailbox.order.borrow_mut();

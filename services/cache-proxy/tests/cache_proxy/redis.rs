@@ -262,3 +262,35 @@ fn random_distribution_uses_every_server() {
     });
     assert_eq!(client.ask("GET k"), "1");
 }
+
+#[test]
+fn sort_rejects_patterns_that_can_name_keys_of_other_shards() {
+    let servers = [redis(), redis()];
+    let proxy = Proxy::start(&pool(&servers.each_ref(), "hash-tag = \"{}\""));
+    let mut client = proxy.client();
+    assert_eq!(client.ask("RPUSH {a}ids 2 1"), "2");
+    assert_eq!(client.ask("MSET {a}name:1 one {a}name:2 two"), "OK");
+    for (options, reply) in [
+        ("", "[1 2]"),
+        (" BY nosort GET #", "[2 1]"),
+        (" LIMIT 0 1 GET {a}name:*", "[one]"),
+        (" BY {a}name:* ALPHA DESC", "[2 1]"),
+    ] {
+        assert_eq!(client.ask(&format!("SORT {{a}}ids{options}")), reply, "{options}");
+    }
+    let mut tags = (0..).map(|number| format!("{{{number}-tag}}"));
+    let elsewhere = tags.find(|tag| client.ask(&format!("SUNION {{a}}none {tag}")).starts_with("!CROSSSLOT"));
+    let elsewhere = format!("GET {}*", elsewhere.expect("the other shard has keys"));
+    for command in ["SORT", "SORT_RO"] {
+        for options in ["GET name:*", "BY name:*", "GET # get *{a}", "GET {*}", "GET {}*", &elsewhere] {
+            let reply = client.ask(&format!("{command} {{a}}ids {options}"));
+            assert!(reply.starts_with("!CROSSSLOT"), "{command} {options}: {reply}");
+        }
+    }
+    assert_eq!(client.ask("MULTI"), "OK");
+    assert!(client.ask("SORT {a}ids GET name:*").starts_with("!CROSSSLOT"));
+    assert!(client.ask("EXEC").starts_with("!EXECABORT"));
+
+    let single = Proxy::start(&pool(&[&servers[0]], ""));
+    assert_eq!(single.client().ask("SORT none GET name:*"), "[]");
+}

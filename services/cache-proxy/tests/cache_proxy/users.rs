@@ -135,3 +135,58 @@ fn a_password_check_applies_only_to_its_own_request() {
     assert!(answer.starts_with("!WRONGPASS"), "{answer}");
     assert_eq!(again, "OK");
 }
+
+#[test]
+fn a_server_runs_only_scripts_that_cannot_exceed_their_users_commands() {
+    let server = redis();
+    let users = [
+        ("reader", "'@read', 'select', 'eval', 'evalsha', 'fcall', 'multi', 'exec'"),
+        ("getter", "'get', 'eval', 'eval_ro'"),
+        ("one-database", "'@read', 'eval'"),
+        ("setter", "'@read', 'select', 'set', 'eval'"),
+        ("writer", "'@read', '@write', '@pubsub', 'select', 'eval'"),
+    ];
+    let users = users.map(|(name, commands)| format!("[[pools.users]]\nname = '{name}'\ncommands = [{commands}]\n"));
+    let proxy = Proxy::start(&pool(&[&server], &users.concat()));
+    let login = |name: &str| {
+        let mut client = proxy.client();
+        assert_eq!(client.ask(&format!("AUTH {name} any")), "OK");
+        client
+    };
+    let (read, write) = ("return(redis.call('get',KEYS[1]))", "return(redis.call('incr',KEYS[1]))");
+    let mut direct = Client::connect(&server.addr);
+    let sha = direct.ask(&format!("SCRIPT LOAD {write}"));
+    let library = format!("#!lua\tname=lib\nredis.register_function('bump',function(KEYS){write}end)");
+    assert_eq!(direct.ask(&format!("FUNCTION LOAD {library}")), "lib");
+    assert_eq!(login("writer").ask(&format!("EVAL {write} 1 n")), "1");
+
+    let mut reader = login("reader");
+    assert_eq!(reader.ask(&format!("EVAL {read} 1 n")), "1");
+    for request in [
+        format!("EVAL {write} 1 n"),
+        format!("EVALSHA {sha} 1 n"),
+        "FCALL bump 1 n".into(),
+    ] {
+        let reply = reader.ask(&request);
+        assert!(
+            reply.contains("read-only scripts") || reply.contains("*_ro command"),
+            "{reply}"
+        );
+        assert_eq!([reader.ask("MULTI"), reader.ask(&request)], ["OK", "QUEUED"]);
+        assert!(reader.ask("EXEC").starts_with("[!ERR"), "{request}");
+    }
+    for (user, command) in [
+        ("getter", "EVAL"),
+        ("getter", "EVAL_RO"),
+        ("one-database", "EVAL_RO"),
+        ("setter", "EVAL"),
+    ] {
+        let reply = login(user).ask(&format!("{command} {read} 1 n"));
+        assert!(
+            reply.starts_with("!NOPERM") && reply.contains("would allow inside"),
+            "{user}: {reply}"
+        );
+    }
+    assert_eq!(login("setter").ask(&format!("EVAL_RO {read} 1 n")), "1");
+    assert_eq!(direct.ask("GET n"), "1");
+}

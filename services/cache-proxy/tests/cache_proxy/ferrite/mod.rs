@@ -11,6 +11,7 @@ mod histories;
 mod import;
 mod layouts;
 mod rig;
+mod scripts;
 mod sessions;
 
 use std::time::Duration;
