@@ -60,6 +60,9 @@ pub struct Args {
     /// Passes over the data before giving up on a source that keeps changing. The last one must find no difference.
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(2..=1000))]
     passes: u32,
+    /// The source's notify-keyspace-events, or '' if it has none. Required if the source does not allow CONFIG GET.
+    #[arg(long, value_name = "CLASSES")]
+    keyspace_events: Option<String>,
     /// Import into databases that are not empty. Their keys are overwritten, and deleted if the source does not have them.
     #[arg(long)]
     yes: bool,
@@ -117,6 +120,8 @@ impl Import {
             );
         }
         self.compare_clocks().await?;
+        // The setting is copied last, but the operator must not learn only then that it cannot be read.
+        source::event_classes(&mut self.source, args.keyspace_events.as_deref()).await?;
         for pass in 1..=args.passes {
             let mut tally = Tally::default();
             for (from, to) in &databases {
@@ -132,19 +137,20 @@ impl Import {
                 "pass {pass}: compared {keys} keys, wrote {written}, deleted {deleted}\n"
             ))?;
             if written + deleted == 0 {
-                return self.report(&tally).await;
+                return self.report(args, &tally).await;
             }
         }
         eprintln!("not verified: the data changed during every pass. Stop all writers, and run the import again with --yes");
         Ok(ExitCode::from(1))
     }
 
-    async fn report(&mut self, tally: &Tally) -> Result<ExitCode> {
+    async fn report(&mut self, args: &Args, tally: &Tally) -> Result<ExitCode> {
         let mut left_out = source::extras(&mut self.source).await?;
         // The source may have gained a database or a kind of expiry that the passes have not read.
         self.plan().await?;
         self.identity.check(&mut self.source).await?;
-        left_out.extend(source::copy_keyspace_events(&mut self.source, &mut self.target).await?);
+        let classes = source::event_classes(&mut self.source, args.keyspace_events.as_deref()).await?;
+        left_out.extend(source::add_event_classes(&mut self.target, &classes).await?);
         if tally.unsupported > 0 {
             let (count, names) = (tally.unsupported, tally.unsupported_names.join(", "));
             left_out.push(format!("{count} keys of other types, such as {names}"));

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
 
 use super::connection::{Connection, check, is_transient, request};
 use crate::ferrite::KEYSPACE_EVENTS;
@@ -58,19 +58,28 @@ pub async fn extras(source: &mut Connection) -> Result<Vec<String>> {
     Ok(present.map(|(count, what)| format!("{count} {what}")).collect())
 }
 
+/// Returns the source's classes of keyspace events, unless the operator has `stated` them.
+pub async fn event_classes(source: &mut Connection, stated: Option<&str>) -> Result<String> {
+    if let Some(classes) = stated {
+        return Ok(classes.into());
+    }
+    keyspace_events(source).await?.with_context(|| {
+        format!(
+            "{source} does not report {KEYSPACE_EVENTS}, on which its subscribers may depend: pass the setting's value with \
+             --keyspace-events, or --keyspace-events '' if it is not in use"
+        )
+    })
+}
+
 /// Adds the source's classes of keyspace events to those of the pool. Describes the setting if the pool rejects it.
 ///
 /// Call it after the passes, whose writes would otherwise cause events.
-pub async fn copy_keyspace_events(source: &mut Connection, target: &mut Connection) -> Result<Option<String>> {
-    let Some(classes) = keyspace_events(source).await? else {
-        eprintln!("warning: {source} does not report {KEYSPACE_EVENTS}: if it is in use, set it on the pool with CONFIG SET");
-        return Ok(None);
-    };
+pub async fn add_event_classes(target: &mut Connection, classes: &str) -> Result<Option<String>> {
     if !classes.contains(['K', 'E']) {
         return Ok(None);
     }
     // Other databases of the pool may need the classes that it has.
-    let both = keyspace_events(target).await?.unwrap_or_default() + &classes;
+    let both = keyspace_events(target).await?.unwrap_or_default() + classes;
     let set = request([b"CONFIG", b"SET", KEYSPACE_EVENTS.as_bytes(), both.as_bytes()]);
     let setting = format!("setting {KEYSPACE_EVENTS} {classes:?}");
     match check(&target.try_pipeline(vec![set]).await?) {

@@ -113,8 +113,16 @@ fn expiring_keys_are_no_change_and_keyspace_events_are_copied() {
     assert_eq!(source.ask("ACL SETUSER default -config"), "OK");
     let (code, output) = import(&from, &proxy.addrs[0], &[]);
     assert!(
-        code == 0 && output.contains("does not report notify-keyspace-events"),
+        code == 2 && output.contains("does not report notify-keyspace-events") && !output.contains("pass 1"),
         "{output}"
+    );
+    for classes in ["", "Kg"] {
+        let (code, output) = import(&from, &proxy.addrs[0], &["--keyspace-events", classes]);
+        assert_eq!(code, 0, "{output}");
+    }
+    assert_eq!(
+        target.ask("CONFIG GET notify-keyspace-events"),
+        "[notify-keyspace-events gxKE]"
     );
 }
 
