@@ -1,6 +1,9 @@
 //! The command line.
 
-use std::io::Read as _;
+use std::fs::{File, Permissions};
+use std::io::{self, Read as _};
+use std::os::fd::AsFd as _;
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::sync::Arc;
@@ -105,6 +108,9 @@ pub fn main() -> ExitCode {
             // Standard output usually goes to a file, where the notes are easy to miss.
             let notes = converted.lines().map_while(|line| line.strip_prefix("# "));
             notes.for_each(|note| eprintln!("note: {note}"));
+            if converted.lines().any(|line| line.starts_with("server-password")) {
+                protect_stdout().context("make the output, which has a password, unreadable for other users")?;
+            }
             print(&converted)
         }
         Command::Import(args) => crate::import::run(args),
@@ -113,9 +119,20 @@ pub fn main() -> ExitCode {
     })
 }
 
+/// If standard output is a file, takes it away from users outside its group. The shell has created it with the umask's mode.
+fn protect_stdout() -> io::Result<()> {
+    let output = File::from(io::stdout().as_fd().try_clone_to_owned()?);
+    let metadata = output.metadata()?;
+    let mode = metadata.permissions().mode();
+    if metadata.is_file() && mode & 0o007 != 0 {
+        output.set_permissions(Permissions::from_mode(mode & 0o770))?;
+    }
+    Ok(())
+}
+
 fn hash_password() -> anyhow::Result<ExitCode> {
     let mut password = String::new();
-    std::io::stdin()
+    io::stdin()
         .take(4096)
         .read_to_string(&mut password)
         .context("read the password")?;

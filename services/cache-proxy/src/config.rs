@@ -45,7 +45,7 @@ pub enum Backend {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Layout {
-    /// In transactions if the cluster has them, and otherwise as raw records.
+    /// In transactions, with the API version that the cluster has.
     #[default]
     Auto,
     /// As raw records, which hold only strings.
@@ -74,7 +74,7 @@ section! { "server",
         pub io_uring: bool = true,
         /// `IP:PORT` of the HTTP endpoints `/metrics`, `/healthz`, `/readyz` and `/pools`. Empty disables them. Fixed at start.
         pub admin_addr: String = String::new(),
-        /// Allows a pool without authentication to listen on an address other than loopback. Changes on reload.
+        /// Allows a pool on an address other than loopback to have no authentication, or passwords without TLS. Changes on reload.
         pub allow_insecure: bool = false,
         /// Allows `admin-addr` to be an address other than loopback. The endpoints have no authentication, and they show pool
         /// names and server addresses. Fixed at start.
@@ -104,8 +104,8 @@ section! { "pools",
         /// The name of the pool in logs and metrics. Changes on reload.
         pub name: String = String::new(),
         /// The address for clients: `HOST:PORT`, or the absolute path of a Unix socket with an optional octal mode, as in
-        /// `/run/cache.sock 0660`. A host name is resolved when it is first bound, to one address, preferring IPv4. Changes on
-        /// reload.
+        /// `/run/cache.sock 0660`. The default mode is 0600. A host name is resolved when it is first bound, to one address,
+        /// preferring IPv4. Changes on reload.
         pub listen: String = String::new(),
         /// The protocol of the clients: `redis` or `memcached`. Fixed at start; to change it on reload, also rename the pool.
         pub protocol: Protocol = Protocol::Redis,
@@ -219,13 +219,15 @@ section! { "pools",
         /// The name of a pool that gets a copy of each request, except blocking and `admin` commands. Its replies are discarded.
         /// Empty disables mirroring. Changes on reload.
         pub mirror: String = String::new(),
-        /// The prefix of all keys that a Ferrite pool stores. Changes on reload.
-        pub ferrite_prefix: String = String::new(),
+        /// The prefix of all keys that a Ferrite pool stores. Every Ferrite pool must set it, and it can be empty. Pools with the
+        /// same prefix share their data. Changes on reload.
+        pub ferrite_prefix: Option<String> = None,
         /// The keyspace of a Ferrite pool on a cluster with API V2. Empty means the default keyspace. The proxy detects the API
         /// version. Changes on reload.
         pub ferrite_keyspace: String = String::new(),
-        /// How a Ferrite pool stores its data. `auto` uses transactions, unless the cluster has API V1TTL. `raw` stores only
-        /// strings, as raw records. Changes on reload, but to `auto` only after `ferrite-cache-proxy migrate` has converted those.
+        /// How a Ferrite pool stores its data. `auto` uses transactions, which need API V1 or V2. `raw` stores only strings, as
+        /// raw records, and its multi-key commands are not always atomic. Changes on reload, but to `auto` only after
+        /// `ferrite-cache-proxy migrate` has converted the records.
         pub ferrite_layout: Layout = Layout::Auto,
         /// Key prefixes under which raw records belong to another application, or to another pool. Each starts with
         /// `ferrite-prefix`. Those records do not keep the pool from starting, and `migrate` leaves them. Changes on reload.
@@ -248,7 +250,7 @@ pub struct UserConfig {
     /// `sha256:SALT:DIGEST`, as printed by `ferrite-cache-proxy hash-password`. Empty means that no password is required.
     pub password: String,
     /// The allowed commands, and groups such as `@read`, `@write` and `@string`. Empty allows all. Commands of modules require
-    /// `learn-commands`.
+    /// `learn-commands`. The list also limits the user's scripts.
     pub commands: Vec<String>,
     /// The allowed key prefixes. Empty allows all keys.
     pub keys: Vec<String>,
@@ -343,6 +345,20 @@ impl PoolConfig {
             .iter()
             .filter_map(|server| ServerName::parse(server).ok())
             .collect()
+    }
+
+    /// Returns the `ferrite-prefix` of a validated pool.
+    pub fn prefix(&self) -> &str {
+        self.ferrite_prefix.as_deref().unwrap_or_default()
+    }
+
+    /// Returns true if both are Ferrite pools with a common PD member, and the prefix of one starts with that of the other.
+    pub fn overlaps(&self, other: &PoolConfig) -> bool {
+        let (ours, theirs, servers) = (self.prefix(), other.prefix(), self.server_names());
+        let is_shared = |addr: &str| servers.iter().any(|name| name.addr == addr);
+        (self.backend, other.backend) == (Backend::Ferrite, Backend::Ferrite)
+            && (theirs.starts_with(ours) || ours.starts_with(theirs))
+            && other.server_names().iter().any(|name| is_shared(&name.addr))
     }
 
     /// Returns the opening and closing bytes of the hash tag.

@@ -29,18 +29,23 @@ pub fn convert(text: &str) -> Result<String, String> {
     for (name, settings) in yaml::parse(text)? {
         config.pools.push(pool(name, &settings, &mut notes)?);
     }
-    // Exposing a pool without a password is the operator's decision, so it gets a note. It is neither an error nor allowed by
-    // default.
+    // Exposing a pool without a password or without TLS is the operator's decision, so it gets a note. It is neither an error nor
+    // allowed by default.
     config.server.allow_insecure = true;
     let errors = config.validate();
     if !errors.is_empty() {
         return Err(errors.join("\n"));
     }
-    for pool in config.pools.iter().filter(|pool| pool.users.is_empty()) {
+    for pool in &config.pools {
         if Listen::resolve(&pool.listen)?.address.is_public() {
+            let (flaw, remedy) = if pool.users.is_empty() {
+                ("has no password", "authentication")
+            } else {
+                ("would receive its password unencrypted", "tls-certificate and tls-key")
+            };
             notes.push(format!(
-                "pool {:?} listens on {}, which other machines can reach, and has no password. The proxy does not start until you listen on \
-                 loopback, add authentication, or add these two lines to the top of this file:",
+                "pool {:?} listens on {}, which other machines can reach, and {flaw}. The proxy does not start until you listen on \
+                 loopback, add {remedy}, or add these two lines to the top of this file:",
                 pool.name, pool.listen
             ));
             notes.extend(["  [server]".into(), "  allow-insecure = true".into()]);

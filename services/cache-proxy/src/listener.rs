@@ -20,6 +20,8 @@ use crate::net::Stream;
 const BACKLOG: i32 = 4096;
 /// The longest socket path that Linux accepts, in bytes.
 pub const PATH_MAX: usize = 107;
+/// Only the proxy's own user can connect to a Unix socket, whatever the umask.
+pub const MODE_DEFAULT: u32 = 0o600;
 const FLAGS: SocketFlags = SocketFlags::NONBLOCK.union(SocketFlags::CLOEXEC);
 
 /// The address of a listener.
@@ -33,7 +35,7 @@ pub enum Address {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Listen {
     pub address: Address,
-    /// Permissions of a Unix socket; `None` leaves them to the umask.
+    /// Permissions of a Unix socket; `None` means [`MODE_DEFAULT`].
     pub mode: Option<u32>,
 }
 
@@ -148,9 +150,9 @@ impl Listener {
 
     /// Sets the permissions of a Unix socket.
     pub fn set_mode(&self, mode: Option<u32>) -> io::Result<()> {
-        match (&self.address, mode) {
-            (Address::Unix(path), Some(mode)) => std::fs::set_permissions(path, Permissions::from_mode(mode)),
-            _ => Ok(()),
+        match &self.address {
+            Address::Unix(path) => std::fs::set_permissions(path, Permissions::from_mode(mode.unwrap_or(MODE_DEFAULT))),
+            Address::Tcp(_) => Ok(()),
         }
     }
 

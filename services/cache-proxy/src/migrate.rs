@@ -57,13 +57,14 @@ pub fn run(args: &Args) -> anyhow::Result<ExitCode> {
 /// Returns the prefixes under which raw records are not those of `own`: the configured ones, and the longer prefixes of the pools
 /// that store raw records.
 pub(crate) fn foreign_prefixes(own: &PoolConfig, pools: &[PoolConfig]) -> Vec<Bytes> {
-    let is_inside =
-        |other: &&PoolConfig| other.ferrite_layout == Layout::Raw && other.ferrite_prefix.len() > own.ferrite_prefix.len();
-    let inside = neighbours(own, pools).filter(is_inside).map(|other| &other.ferrite_prefix);
+    let is_inside = |other: &&PoolConfig| other.ferrite_layout == Layout::Raw && other.prefix().len() > own.prefix().len();
+    let inside = neighbours(own, pools)
+        .filter(is_inside)
+        .map(|other| other.prefix().to_owned());
     own.ferrite_foreign_prefixes
         .iter()
-        .chain(inside)
         .cloned()
+        .chain(inside)
         .map(Bytes::from)
         .collect()
 }
@@ -134,7 +135,7 @@ fn summary(conversion: &Conversion) -> String {
 }
 
 fn remarks(conversion: &Conversion, pool: &PoolConfig) -> Vec<String> {
-    let ambiguous = if pool.ferrite_prefix.is_empty() {
+    let ambiguous = if pool.prefix().is_empty() {
         "that another pool or application may own, because the pool has no ferrite-prefix. List the prefixes of all others in \
          ferrite-foreign-prefixes, and repeat the command with --take-ambiguous"
     } else {
@@ -162,20 +163,13 @@ fn ambiguous_prefixes(own: &PoolConfig, pools: &[PoolConfig]) -> Vec<Bytes> {
         |other: &&PoolConfig| other.ferrite_prefix != own.ferrite_prefix || other.ferrite_layout != own.ferrite_layout;
     let others = neighbours(own, pools)
         .filter(is_separate)
-        .map(|other| other.ferrite_prefix.clone().into());
-    others.chain(own.ferrite_prefix.is_empty().then(Bytes::new)).collect()
+        .map(|other| other.prefix().to_owned().into());
+    others.chain(own.prefix().is_empty().then(Bytes::new)).collect()
 }
 
 /// Returns the pools in the same cluster whose raw records can have the same keys as those of `own`.
 fn neighbours<'a>(own: &'a PoolConfig, pools: &'a [PoolConfig]) -> impl Iterator<Item = &'a PoolConfig> {
-    let (prefix, servers) = (&own.ferrite_prefix, own.server_names());
-    pools.iter().filter(move |other| {
-        let theirs = &other.ferrite_prefix;
-        let is_shared = |addr: &str| servers.iter().any(|name| name.addr == addr);
-        other.backend == Backend::Ferrite
-            && (theirs.starts_with(prefix.as_str()) || prefix.starts_with(theirs.as_str()))
-            && other.server_names().iter().any(|name| is_shared(&name.addr))
-    })
+    pools.iter().filter(|other| own.overlaps(other))
 }
 
 #[cfg(test)]
@@ -186,7 +180,7 @@ mod tests {
         PoolConfig {
             backend: Backend::Ferrite,
             servers: vec![server.into()],
-            ferrite_prefix: prefix.into(),
+            ferrite_prefix: Some(prefix.into()),
             ferrite_layout,
             ..PoolConfig::default()
         }

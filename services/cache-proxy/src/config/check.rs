@@ -25,7 +25,10 @@ impl Configuration for Config {
 
     fn documented() -> Config {
         Config {
-            pools: vec![PoolConfig::default()],
+            pools: vec![PoolConfig {
+                ferrite_prefix: Some(String::new()),
+                ..PoolConfig::default()
+            }],
             ..Config::default()
         }
     }
@@ -48,11 +51,30 @@ impl Configuration for Config {
             });
             pool.validate(errors, self.server.allow_insecure);
             self.validate_mirror(pool, errors);
+            self.validate_raw_prefix(pool, errors);
         }
     }
 }
 
 impl Config {
+    /// The key of a raw record has no separator after the prefix. The pool `app` would read and flush the keys of `app2`.
+    fn validate_raw_prefix(&self, pool: &PoolConfig, errors: &mut ConfigErrors) {
+        let is_raw = |pool: &PoolConfig| pool.ferrite_layout == Layout::Raw && pool.ferrite_prefix.is_some();
+        let is_inside = |other: &&PoolConfig| {
+            is_raw(pool) && is_raw(other) && other.prefix().len() > pool.prefix().len() && pool.overlaps(other)
+        };
+        for inner in self.pools.iter().filter(is_inside) {
+            errors.push(format!(
+                "pool {:?}: ferrite-prefix = {:?} includes the raw records of pool {:?}, whose prefix is {:?}: choose prefixes of \
+                 which neither starts with the other, or convert one of the pools with `ferrite-cache-proxy migrate`",
+                pool.name,
+                pool.prefix(),
+                inner.name,
+                inner.prefix()
+            ));
+        }
+    }
+
     fn validate_mirror(&self, pool: &PoolConfig, errors: &mut ConfigErrors) {
         if pool.mirror.is_empty() {
             return;
@@ -194,6 +216,15 @@ impl PoolConfig {
                 self.name, self.listen
             )
         });
+        let has_passwords = self.users.iter().any(|user| !user.password.is_empty());
+        let exposes_passwords = address.is_public() && has_passwords && self.tls_certificate.as_os_str().is_empty();
+        errors.require(!exposes_passwords || allow_insecure, || {
+            format!(
+                "pool {:?}: listen = {:?} would receive passwords unencrypted from other machines: set tls-certificate and tls-key, \
+                 listen on loopback, or set allow-insecure = true under [server]",
+                self.name, self.listen
+            )
+        });
     }
 
     fn validate_servers(&self, errors: &mut ConfigErrors) {
@@ -242,7 +273,7 @@ impl PoolConfig {
         let name = |option: &str| format!("pool {:?}: {option}", self.name);
         let is_raw = self.ferrite_layout == Layout::Raw;
         for (option, is_set) in [
-            ("ferrite-prefix", !self.ferrite_prefix.is_empty()),
+            ("ferrite-prefix", !self.prefix().is_empty()),
             ("ferrite-keyspace", !self.ferrite_keyspace.is_empty()),
             ("ferrite-layout", is_raw),
             ("ferrite-foreign-prefixes", !self.ferrite_foreign_prefixes.is_empty()),
@@ -260,12 +291,20 @@ impl PoolConfig {
             });
         }
         for foreign in &self.ferrite_foreign_prefixes {
-            let (option, own) = (name("ferrite-foreign-prefixes"), &self.ferrite_prefix);
+            let (option, own) = (name("ferrite-foreign-prefixes"), self.prefix());
             errors.require(foreign.starts_with(own), || {
                 format!("{option}: {foreign:?} must start with the pool's ferrite-prefix, {own:?}")
             });
         }
         if self.backend == Backend::Ferrite {
+            errors.require(self.ferrite_prefix.is_some(), || {
+                format!(
+                    "{} is required, because pools with the same prefix share their keys: set it to \"{}:\" for a new pool, or to \"\" \
+                     to keep the data of a pool that has run without a prefix",
+                    name("ferrite-prefix"),
+                    self.name
+                )
+            });
             let last = if is_raw { 0 } else { redis_model::DATABASES - 1 };
             errors.within(&name("database"), self.database as usize, 0, last.into());
         }
@@ -384,7 +423,11 @@ mod tests {
             );
             toml::from_str::<Config>(&text).expect("reads").validate()
         };
-        assert_eq!(errors("redis"), Vec::<String>::new());
+        let errors_of_redis = errors("redis");
+        assert!(
+            matches!(&errors_of_redis[..], [only] if only.contains("passwords unencrypted")),
+            "{errors_of_redis:?}"
+        );
         let errors = errors("memcached").join("\n");
         assert!(
             errors.contains("requires no password") && errors.contains("cannot authenticate"),
@@ -393,11 +436,64 @@ mod tests {
     }
 
     #[test]
+    fn passwords_on_a_public_address_need_tls() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let made = rcgen::generate_simple_self_signed(vec!["localhost".into()]).expect("makes");
+        let (certificate, key) = (dir.path().join("cert.pem"), dir.path().join("key.pem"));
+        std::fs::write(&certificate, made.cert.pem()).expect("writes");
+        std::fs::write(&key, made.signing_key.serialize_pem()).expect("writes");
+        let tls = format!("tls-certificate = {certificate:?}\ntls-key = {key:?}");
+        let secret = users::Secret::new(b"sesame", "00");
+        for (server, listen, options, is_valid) in [
+            ("", "0.0.0.0:1", "", false),
+            ("", "0.0.0.0:1", tls.as_str(), true),
+            ("allow-insecure = true", "0.0.0.0:1", "", true),
+            ("", "127.0.0.1:1", "", true),
+            ("", "/proxy.sock", "", true),
+        ] {
+            let text = format!(
+                "[server]\n{server}\n[[pools]]\nname = 'a'\nlisten = '{listen}'\nservers = ['a:1']\n{options}\n\
+                 [[pools.users]]\nname = 'u'\npassword = '{secret}'\n"
+            );
+            let errors = toml::from_str::<Config>(&text).expect("parses").validate();
+            assert_eq!(errors.is_empty(), is_valid, "{text}{errors:?}");
+        }
+    }
+
+    #[test]
+    fn ferrite_pools_share_keys_only_if_they_name_the_same_prefix() {
+        let raw = |prefix: &str| format!("ferrite-prefix = '{prefix}'\nferrite-layout = 'raw'");
+        let auto = |prefix: &str| format!("ferrite-prefix = '{prefix}'");
+        for (first, second, expected) in [
+            (auto("a:"), String::new(), Some("pool \"b\": ferrite-prefix is required")),
+            (auto(""), auto(""), None),
+            (auto("app"), auto("app2"), None),
+            (auto("app"), raw("app2"), None),
+            (raw("app"), raw("app"), None),
+            (raw("app:"), raw("app2:"), None),
+            (raw("app"), raw("app2"), Some("includes the raw records of pool \"b\"")),
+            (raw("app"), raw(""), Some("includes the raw records of pool \"a\"")),
+        ] {
+            let pool = |name: &str, options: &str| {
+                format!(
+                    "[[pools]]\nname = '{name}'\nlisten = '/{name}.sock'\nbackend = 'ferrite'\nservers = ['pd:1']\n{options}\n"
+                )
+            };
+            let text = pool("a", &first) + &pool("b", &second);
+            let errors = toml::from_str::<Config>(&text).expect("parses").validate();
+            assert_eq!(errors.len(), usize::from(expected.is_some()), "{text}{errors:?}");
+            assert!(errors.concat().contains(expected.unwrap_or_default()), "{errors:?}");
+        }
+    }
+
+    #[test]
     fn the_reference_page_is_fresh() {
         let about = "The `--config` file is TOML. `--check-config` prints all errors, and `--print-config` prints the effective configuration \
                      with secrets hidden. The proxy reloads the file when it changes and on SIGHUP. If the new file has an error, the proxy \
                      rejects all of it and keeps the old configuration.";
         let page = Config::reference_page("Cache proxy", "services/cache-proxy/src/config.rs", about);
+        // TOML has no value for an option that is not set.
+        let page = page.replace("| `ferrite-prefix` | `\"\"` |", "| `ferrite-prefix` | none |");
         chassis::config::assert_documented::<Config>("services/cache-proxy/configuration.md", &page);
     }
 

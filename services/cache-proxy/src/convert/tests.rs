@@ -96,10 +96,12 @@ fn inline_maps_and_lists_on_several_lines_are_read() {
 
 #[test]
 fn a_public_listener_gets_a_note_that_makes_the_file_valid() {
-    let text = convert("a:\n  listen: 0.0.0.0:1\n  servers: [a:1:1]\n").expect("converts");
-    let config: Config = toml::from_str(&text).expect("is TOML");
-    assert!(config.validate().concat().contains("allow-insecure"));
-    assert_eq!(valid_pools(&text.replace("#   ", "")).len(), 1);
+    for password in ["", "  redis: true\n  redis_auth: sesame\n"] {
+        let text = convert(&format!("a:\n  listen: 0.0.0.0:1\n  servers: [a:1:1]\n{password}")).expect("converts");
+        let config: Config = toml::from_str(&text).expect("is TOML");
+        assert!(config.validate().concat().contains("allow-insecure"));
+        assert_eq!(valid_pools(&text.replace("#   ", "")).len(), 1);
+    }
 }
 
 #[test]

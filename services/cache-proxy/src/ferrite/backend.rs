@@ -1,7 +1,8 @@
 //! A pool's connection to its cluster, which all threads share.
 //!
 //! The first contact finds out what the cluster offers. With API V1 or V2, the pool opens a [`Database`]. API V1TTL has no
-//! transactions, so the pool stores raw records there. A database does not read raw records, so it opens only if the pool has none.
+//! transactions, so only a pool of raw records starts there. A database does not read raw records, so it opens only if the pool has
+//! none.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -73,7 +74,7 @@ impl Settings {
             endpoints: config.server_names().into_iter().map(|name| name.addr).collect(),
             tls: crate::tls::client_options(config),
             keyspace: config.ferrite_keyspace.clone(),
-            prefix: config.ferrite_prefix.clone().into(),
+            prefix: config.prefix().to_owned().into(),
             foreign_prefixes: migrate::foreign_prefixes(config, pools),
             layout: config.ferrite_layout,
             timeout: config.timeout_request.0,
@@ -137,8 +138,8 @@ impl Backend {
                 });
             let previous = self.probed.lock().replace(result.clone());
             match (previous, result) {
-                (Some(Err(Error::Unconverted(_))), Err(Error::Unconverted(_))) => {}
-                (_, Err(error @ Error::Unconverted(_))) => tracing::error!(pool, %error, "cannot serve the pool"),
+                (Some(Err(Error::Unservable(_))), Err(Error::Unservable(_))) => {}
+                (_, Err(error @ Error::Unservable(_))) => tracing::error!(pool, %error, "cannot serve the pool"),
                 (None, Err(error)) => tracing::warn!(pool, %error, "cannot use the Ferrite cluster yet; retrying"),
                 (Some(Ok(())), Err(error)) => tracing::error!(pool, %error, "lost the Ferrite cluster; retrying"),
                 (Some(Err(_)), Ok(())) => tracing::info!(pool, "reached the Ferrite cluster"),
@@ -159,21 +160,18 @@ impl Backend {
         }
     }
 
-    /// Returns why the pool must not start: it has raw records that it would not serve. Returns `None` if the cluster does not
-    /// answer, because the first contact checks again.
+    /// Returns why the pool must not start: it has raw records that it would not serve, or its cluster has no transactions. Returns
+    /// `None` if the cluster does not answer, because the first contact checks again.
     pub async fn refusal(&self) -> Option<String> {
         let check = async {
             if !self.replaces_raw {
                 return self.open().await.map(drop);
             }
             // The old backend still writes raw records, so the first contact must look again.
-            match self.database_options().await? {
-                Some(options) => self.check_converted(&options).await,
-                None => Ok(()),
-            }
+            self.check_converted(&self.required_options().await?).await
         };
         match tokio::time::timeout(PROBE_TIMEOUT_MAX, check).await {
-            Ok(Err(Error::Unconverted(reason))) => Some(reason),
+            Ok(Err(Error::Unservable(reason))) => Some(reason),
             _ => None,
         }
     }
@@ -206,7 +204,7 @@ impl Backend {
         }
     }
 
-    /// Returns true if the pool is known to store raw records.
+    /// Returns true if the pool stores raw records.
     pub fn is_raw(&self) -> bool {
         matches!(self.connection.get(), Some(Connection::Raw))
     }
@@ -216,7 +214,7 @@ impl Backend {
             return Ok(connection);
         }
         // The monitor notices when the records are gone, so clients need not search for them too.
-        if let Some(Err(error @ Error::Unconverted(_))) = &*self.probed.lock() {
+        if let Some(Err(error @ Error::Unservable(_))) = &*self.probed.lock() {
             return Err(error.clone());
         }
         Box::pin(self.open()).await
@@ -228,12 +226,7 @@ impl Backend {
         if let Some(connection) = self.connection.get() {
             return Ok(connection);
         }
-        let Some(options) = self.database_options().await? else {
-            return Ok(self.connection.get_or_init(|| {
-                tracing::warn!("the cluster's api-version is v1ttl, which has no transactions; the pool stores only strings");
-                Connection::Raw
-            }));
-        };
+        let options = self.required_options().await?;
         let turn = tokio::time::timeout(self.settings.timeout, self.opening.lock()).await;
         let _turn = turn.map_err(|_| redis_model::Error::Unavailable("timed out behind the search for raw records".into()))?;
         if let Some(connection) = self.connection.get() {
@@ -245,13 +238,24 @@ impl Backend {
         Ok(self.connection.get_or_init(|| Connection::Database(database, hub)))
     }
 
+    /// Raw records have weaker guarantees, so a pool never falls back to them.
+    async fn required_options(&self) -> Result<Options, Error> {
+        self.database_options().await?.ok_or_else(|| {
+            Error::Unservable(format!(
+                "pool {:?} needs transactions, but its cluster has api-version v1ttl: use a cluster with v1 or v2, or set \
+                 ferrite-layout = \"raw\" to store only strings, without atomic multi-key commands",
+                self.pool
+            ))
+        })
+    }
+
     /// Fails if the pool has raw records. Only API V1 can have them beside a database.
     async fn check_converted(&self, options: &Options) -> Result<(), Error> {
         if options.client.api != Api::V1 {
             return Ok(());
         }
         let finding = redis_model::migrate::check(options.clone(), self.settings.foreign_prefixes.clone()).await?;
-        migrate::refusal(&self.pool, finding).map_or(Ok(()), |reason| Err(Error::Unconverted(reason)))
+        migrate::refusal(&self.pool, finding).map_or(Ok(()), |reason| Err(Error::Unservable(reason)))
     }
 
     /// Only reads. A write would disturb a restore, and would fail on a full cluster, which clients must reach to delete data.

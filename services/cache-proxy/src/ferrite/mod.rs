@@ -7,7 +7,7 @@
 //! - `blocking` and `subscriptions` hold what a client waits for, and `memcached` implements that protocol's commands.
 //! - `pending` keeps a message from overtaking an earlier subscription.
 //!
-//! A pool that cannot use transactions stores only strings, as raw records (`raw`).
+//! A pool with `ferrite-layout = "raw"` stores only strings, as raw records (`raw`).
 //!
 //! A write with an unknown outcome is reported as an error and is never retried.
 
@@ -49,16 +49,16 @@ pub enum Error {
     Cluster(#[from] redis_model::Error),
     #[error("ERR the command was not run because an earlier command on this connection timed out or lost the Ferrite cluster")]
     Skipped,
-    /// The pool has raw records, and must not be served without them. The text says what to do.
+    /// The pool's layout does not fit its cluster or its records. The text says what to do.
     #[error("ERR {0}")]
-    Unconverted(String),
+    Unservable(String),
 }
 
 impl Error {
     /// Returns true if the failure is due to the state of the cluster and not to the command.
     fn is_transient(&self) -> bool {
         match self {
-            Error::Command(_) | Error::Unconverted(_) => false,
+            Error::Command(_) | Error::Unservable(_) => false,
             Error::Cluster(error) => error.is_transient(),
             Error::Skipped => true,
         }

@@ -86,6 +86,8 @@ fn unix_sockets_work_on_both_sides() {
     assert!(must_fail_to_start(&config).contains("already in use"));
     std::fs::write(&proxy.file, config.replace(" 0600", " 0660")).expect("writes");
     eventually("a reload changes the mode", || mode() == 0o660);
+    proxy.reload(&config.replace(" 0600", ""));
+    eventually("the default mode is private", || mode() == 0o600);
     // A killed proxy leaves the file behind, and the next one replaces it.
     proxy.process.kill();
     let mut proxy = Proxy::start(&config);

@@ -1,6 +1,7 @@
 //! Getting started with the proxy: the quick start, passwords and defaults.
 
 use std::io::Write as _;
+use std::os::unix::fs::PermissionsExt as _;
 use std::process::{Command, Stdio};
 
 use chassis::Configuration as _;
@@ -149,4 +150,20 @@ fn the_command_line_checks_and_converts() {
     let config = cache_proxy::config::Config::load(std::path::Path::new(&made)).expect("reads");
     assert_eq!(config.pools[0].servers, ["10.0.0.1:6379:1 one"]);
     assert_eq!(config.pools[0].hash, cache_proxy::hash::Hash::Crc32a);
+}
+
+#[test]
+fn a_converted_file_with_a_password_is_not_readable_by_others() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let (input, output) = (dir.path().join("nutcracker.yml"), dir.path().join("proxy.toml"));
+    for (password, mode) in [("", 0o644), ("  redis_auth: sesame\n", 0o640)] {
+        let yaml = format!("a:\n  listen: 127.0.0.1:1\n  redis: true\n  servers: [a:1:1]\n{password}");
+        std::fs::write(&input, yaml).expect("writes");
+        let file = std::fs::File::create(&output).expect("creates");
+        file.set_permissions(std::fs::Permissions::from_mode(0o644))
+            .expect("changes the mode");
+        let converted = binary().arg("convert").arg(&input).stdout(file).output().expect("runs");
+        assert!(converted.status.success(), "{converted:?}");
+        assert_eq!(std::fs::metadata(&output).expect("exists").permissions().mode() & 0o777, mode);
+    }
 }

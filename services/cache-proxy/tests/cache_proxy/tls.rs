@@ -160,7 +160,7 @@ fn a_ferrite_pool_keeps_its_certificate_until_it_reaches_the_cluster() {
     let own = dir.path().join("proxy.pem");
     std::fs::copy(&cert, &own).expect("copies");
     let options = format!(
-        "backend = 'ferrite'\nserver-tls = true\nserver-tls-ca = {cert:?}\n\
+        "backend = 'ferrite'\nferrite-prefix = 'p:'\nserver-tls = true\nserver-tls-ca = {cert:?}\n\
          server-tls-certificate = {own:?}\nserver-tls-key = {key:?}"
     );
     let proxy = Proxy::start(&pool(&[], &options).replace("[]", &format!("{:?}", cluster.endpoints())));

@@ -1,5 +1,4 @@
-//! Strings as raw records, one for each key. A pool uses this layout on a cluster without transactions, and with
-//! `ferrite-layout = "raw"`.
+//! Strings as raw records, one for each key. A pool uses this layout with `ferrite-layout = "raw"`.
 //!
 //! A read-modify-write is a compare-and-swap. Concurrent updates of one key within this process share one compare-and-swap
 //! (`keys`), so only separate proxies can conflict and retry.

@@ -99,7 +99,7 @@ pub(super) fn migrate(file: &Path, pool: &str, flags: &[&str]) -> (i32, String) 
 }
 
 /// Starts a proxy that must exit before it listens, and returns its message.
-fn refusal(file: &Path) -> String {
+pub(super) fn refusal(file: &Path) -> String {
     let child = command("serve", file).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn();
     let mut proxy = Process(child.expect("starts"));
     let first_line = BufReader::new(proxy.0.stdout.take().expect("is piped")).lines().next();

@@ -2,7 +2,7 @@
 
 use test_cluster::Cluster;
 
-use super::conversion::migrate;
+use super::conversion::{migrate, refusal};
 use super::rig::{self, pipeline};
 use crate::harness::*;
 
@@ -39,9 +39,9 @@ fn keyspaces_of_api_v2_are_separate() {
 }
 
 #[test]
-fn a_cluster_without_transactions_serves_strings() {
+fn a_cluster_without_transactions_serves_strings_only_on_request() {
     let (_cluster, pd) = cluster("v1ttl");
-    let proxy = Proxy::start(&rig::pool(&pd, ""));
+    let proxy = Proxy::start(&rig::pool(&pd, rig::RAW));
     let mut client = ready_client(&proxy);
     assert_eq!(
         pipeline(&mut client, &["SET a 1", "INCR a", "GET a", "MGET a b"]),
@@ -54,7 +54,11 @@ fn a_cluster_without_transactions_serves_strings() {
     assert!(replies[2].contains(UNSUPPORTED), "{replies:?}");
     assert_eq!(replies[3..], ["2", "!ERR DB index is out of range"]);
 
-    let (code, text) = migrate(&proxy.file, "redis", &[]);
+    let default = tempfile::NamedTempFile::new().expect("a file");
+    std::fs::write(&default, rig::pool(&pd, "")).expect("writes");
+    let text = refusal(default.path());
+    assert!(text.contains("set ferrite-layout = \"raw\""), "{text}");
+    let (code, text) = migrate(default.path(), "redis", &[]);
     assert!(code == 2 && text.contains("has no transactions"), "{text}");
 
     let keyspace = Proxy::start(&rig::pool(&pd, "ferrite-keyspace = \"queues\""));
