@@ -199,7 +199,8 @@ fn rehearsal_failed() -> Outcome {
 }
 
 fn keyspace_removed() -> Outcome {
-    let mut site = Site::start("server.api-version = 'v2'");
+    let mut site = Site::stopped("", |launch, _| launch.args.extend(["--api-version", "v2"].map(String::from)));
+    site.boot();
     for action in [&["create"][..], &["disable"], &["remove", "--yes"]] {
         site.retry(&[&["keyspace"], action, &["shop"]].concat());
     }
@@ -219,12 +220,17 @@ fn job_unfinished() -> Outcome {
             .block_on(RawClient::connect(&site.cluster.endpoints(), ClientOptions::default()))
             .ok()
     });
-    site.until("a restore is killed after it has deleted the data", |site| {
-        let is_deleted = || matches!(runtime.block_on(client.get("remedy/0001")), Ok(None));
+    site.until("a restore is killed after it has closed the keys", |site| {
+        let is_closed = || {
+            matches!(
+                runtime.block_on(client.get("remedy/0001")),
+                Err(client::Error::Refused { .. })
+            )
+        };
         let mut process = background(site, &restore);
-        while process.try_wait().unwrap().is_none() && !is_deleted() {}
+        while process.try_wait().unwrap().is_none() && !is_closed() {}
         process.kill();
-        is_deleted().then_some(())
+        is_closed().then_some(())
     });
     site.must_report(JobUnfinished, "Repeat its command");
     site.ctl(&restore);
