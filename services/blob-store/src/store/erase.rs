@@ -37,7 +37,7 @@ impl Store {
     /// It skips a segment that is being read or written, and then returns false. Call it again until it returns true.
     pub fn erase_removed(&self) -> Result<bool, Error> {
         let inner = &self.0.inner;
-        // A compaction that is under way may still copy a removed blob into another segment.
+        // A running compaction may still copy a removed blob into another segment.
         drop(inner.collecting.lock());
         inner.hot.clear();
         let ids = inner.state.lock().segments.with_unerased_bytes();
