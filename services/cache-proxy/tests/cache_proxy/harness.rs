@@ -1,14 +1,14 @@
 //! Runs real servers and the proxy as processes, and provides a minimal client.
 
 use std::io::{BufRead, BufReader, Read, Write};
-use std::net::{TcpListener, TcpStream};
+use std::net::TcpStream;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::Duration;
 
 use cache_proxy::resp::reply::{Found, ReplyScanner, Value};
 use cache_proxy::resp::write;
+pub use testkit::free_port;
 
 /// Only detects a hang. It is shorter than a `timeout-request` of a minute, which a test can use as no timeout.
 const REPLY_WAIT: Duration = Duration::from_secs(55);
@@ -39,19 +39,6 @@ pub fn program(name: &str, package: &str) -> PathBuf {
     let dirs = ["/usr/bin", "/usr/sbin", "/usr/local/bin", "/usr/lib/redis/modules"];
     let found = dirs.iter().map(|dir| Path::new(dir).join(name)).find(|path| path.exists());
     found.unwrap_or_else(|| panic!("{name} is missing: apt-get install {package}"))
-}
-
-/// Returns an unused port. It is below the ephemeral range and is returned only once, so that no other test takes it before it is
-/// bound.
-pub fn free_port() -> u16 {
-    static NEXT: AtomicU16 = AtomicU16::new(0);
-    let start = std::process::id() as u16 % 100 * 200;
-    loop {
-        let port = 11_000 + (start + NEXT.fetch_add(1, Ordering::Relaxed)) % 20_000;
-        if TcpListener::bind(("127.0.0.1", port)).is_ok() {
-            return port;
-        }
-    }
 }
 
 /// Waits up to 40 seconds for `done` to hold.
