@@ -48,6 +48,11 @@ const BUGS: &[(&str, &str, &str)] = &[
 const FINDS: &[(u64, &str)] = &[
     (0, "clone,backup:on=2,follow,wait:pick=4"),
     (0, "backup,clone,backup:on=2,claim"),
+    (
+        501_000,
+        "follow,backup,restore-latest:keys=a:abandon@513,archive-backup:pick=7",
+    ),
+    (215_303, "add-keyspace,undelete:pick=2:keys=a:abandon@24,add-keyspace:pick=7"),
     (0, "follow,stray,kill-follower,follow"),
     (
         106_561,

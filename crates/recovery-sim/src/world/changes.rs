@@ -14,7 +14,7 @@ use recovery::Site;
 use storage::ApiVersion;
 
 use super::World;
-use super::cluster::{KINDS, keys, replacement, zones};
+use super::cluster::{self, KEYS, KINDS, keys, replacement, zones};
 use super::operator::{Exit, Turn};
 use super::restores::Restore;
 use super::trials::TRIAL;
@@ -378,6 +378,8 @@ impl World {
         while let Some((kind, keys)) = parts.pop() {
             let state = if restore.is_trial {
                 self.read_trial(on, kind, keys).await
+            } else if KEYS.contains(&keys) {
+                self.read_key(on, kind, keys).await
             } else {
                 self.clusters[on].read(kind, keys).await
             };
@@ -385,6 +387,9 @@ impl World {
                 Ok(state) => found.push((kind, keys, state)),
                 Err(error) => {
                     parts.extend(zones(keys).filter(|zone| *zone != keys).map(|zone| (kind, zone)));
+                    if ZONES.contains(&keys) && !restore.is_trial {
+                        parts.extend(cluster::keys(keys).map(|key| (kind, key)));
+                    }
                     all_read = Err(error);
                 }
             }

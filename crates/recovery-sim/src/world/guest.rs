@@ -34,6 +34,10 @@ impl World {
             return Ok(());
         }
         cluster.create_keyspace(ID, NAME).await?;
+        // An interrupted command, or a restore of its time, has left the keyspace disabled.
+        if cluster.guest_state().await? != Some(Enabled) {
+            return Ok(());
+        }
         let (txn, _) = connect(step.on, Some(Keyspace::Id(ID))).await?;
         txn.write(vec![(NAME.into(), Some(NAME.into()))], TxnOptions::default())
             .await?;

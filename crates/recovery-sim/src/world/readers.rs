@@ -201,6 +201,12 @@ impl World {
         Ok(true)
     }
 
+    /// Gets one key that may be closed.
+    pub(super) async fn read_key(&mut self, on: usize, kind: Kind, key: &'static str) -> Result<State> {
+        let now = self.clusters[on].now().await?;
+        Ok(self.ask(on, Query::new(kind, key), now, BRIEFLY).await?)
+    }
+
     /// Returns the guarantee of the job or the role that may have closed the keys.
     fn guarantee_for(&self, on: usize, query: Query) -> Option<Guarantee> {
         let cluster = &self.clusters[on];
