@@ -308,6 +308,13 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.instance }} writes plain text, while other nodes encrypt: see `ferrite ctl security encryption`"
+      - alert: FerriteScheduleUnencrypted
+        expr: avg by (job) (ferrite_health_condition{code="schedule_unencrypted", severity="warning"}) >= 0.5
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: "A schedule writes the data of an encrypted cluster in plain text: see `ferrite ctl status`"
       - alert: FerriteRecoveryPointOld
         expr: avg by (job) (ferrite_health_condition{code="recovery_point_old", severity="warning"}) >= 0.5
         for: 1m

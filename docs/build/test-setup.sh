@@ -9,7 +9,7 @@ start_application() {
     return
   fi
   start_secure_node
-  ferrite ctl security certificates shop-app
+  ferrite ctl security certificates --client shop-app
   ferrite ctl keyspace create shop
   retry ferrite ctl grants add shop-app write --keyspace shop
   use_certificate shop-app
@@ -27,7 +27,7 @@ save_files() {
 # Starts one node with the API version, TLS and roles of docs/operate/deploy.md.
 start_secure_node() {
   hosts db-1 db-2 db-3
-  ferrite ctl security certificates db-1 admin
+  ferrite ctl security certificates db-1 --client admin
   save secure.toml <<'EOF'
 [server]
 api-version = "v2"

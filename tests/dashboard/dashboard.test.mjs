@@ -263,6 +263,7 @@ describe('a cluster with TLS', () => {
       pd.split-keys = ["secret"]
       log = { slow-threshold = "1us", redact-keys = false }
       [security]
+      open-access = true
       peer-allowed-cn = ["node"]
       admin-allowed-cn = ["admin"]`;
     const masterKey = 'encryption.master-key = { type = "command", command = ["printf", "%064d", "7"] }';

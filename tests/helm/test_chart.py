@@ -152,6 +152,7 @@ class ChartTest(unittest.TestCase):
         self.assertLessEqual(service["selector"].items(), self.pod(3).item["metadata"]["labels"].items())
         files = self.directory / "certificates"
         tls = ["--ca-path", files / "ca.pem", "--cert-path", files / "app.pem", "--key-path", files / "app.key"]
+        self.ctl("grants", "add", "app", "write", "--prefix", "")
         for name in ["ferrite-entry", "ferrite-entry.default.svc"]:
             self.runtime.publish(name, self.pod(3).address)
             address = f"{name}:{service['ports'][0]['port']}"

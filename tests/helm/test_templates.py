@@ -54,6 +54,7 @@ class TemplateTest(unittest.TestCase):
             (f"{destination}.url=s3://b?access-key=x", "put credentials into"),
             (f"{destination}.url=/b,config.security.encryption.master-key.type=file", "set agent.destinations.a.keySecretName"),
             (backup, "requires backup.url"),
+            (f"{backup},backup.url=s3://b?access-key=x", "put credentials into"),
             (f"{backup},backup.url=/b,backup.deadlineSeconds=1h", "use a positive number"),
             (f"{backup},backup.url=/b,config.security.encryption.master-key.type=file", "set backup.keySecretName"),
             ("allowInsecure=true,finishUpgrade=true,finishUpgradeSeconds=0", "use a positive number"),
@@ -66,6 +67,10 @@ class TemplateTest(unittest.TestCase):
         ]:
             with self.subTest(values), self.assertRaisesRegex(AssertionError, message):
                 run("helm", "template", CHART, "--set", values)
+
+    def test_the_table_of_deployments_has_the_security_settings_of_the_chart(self) -> None:
+        expected = tomllib.loads(pathlib.Path(__file__).with_name("security.toml").read_text())
+        self.assertEqual(config(tls={"secretName": "tls"})["security"], expected["security"])
 
     def test_nested_and_dotted_settings_are_valid(self) -> None:
         path = pathlib.Path(self.enterContext(tempfile.TemporaryDirectory()), "master.key")
@@ -110,7 +115,9 @@ class TemplateTest(unittest.TestCase):
         self.assertEqual(job.count("--encryption-key-file"), 2)
         self.assertIn("activeDeadlineSeconds: 43200", job)
         encrypted = {"security.encryption.master-key.type": "file"}
-        self.assertNotIn("backup-key", render("backup", backup={**BACKUP, "allowUnencrypted": True}, config=encrypted))
+        plain = render("backup", backup={**BACKUP, "allowUnencrypted": True}, config=encrypted)
+        self.assertNotIn("backup-key", plain)
+        self.assertEqual(plain.count("--allow-unencrypted"), 1)
 
     def test_agents_get_a_valid_configuration_and_its_secrets(self) -> None:
         def agent_file(text: str) -> str:

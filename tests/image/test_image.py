@@ -75,11 +75,13 @@ class ImageTest(unittest.TestCase):
 
     def test_tls_permits_the_addresses(self) -> None:
         files = self.directory / "certificates"
-        run("ferrite", "ctl", "security", "certificates", "--dir", files, f"node={self.network.address}", "app")
+        run("ferrite", "ctl", "security", "certificates", "--dir", files, f"node={self.network.address}", "--client", "app")
         run("chown", "-R", "999", files)
         tls = ["--ca-path", "/run/tls/ca.pem", "--cert-path", "/run/tls/node.pem", "--key-path", "/run/tls/node.key"]
         self.start("server", *tls, mounts={"/run/tls": Mount(files, False)})
         app = ["--ca-path", files / "ca.pem", "--cert-path", files / "app.pem", "--key-path", files / "app.key"]
+        node = ["--ca-path", files / "ca.pem", "--cert-path", files / "node.pem", "--key-path", files / "node.key"]
+        ctl(self.entry, *node, "grants", "add", "app", "write", "--prefix", "")
         ctl(self.entry, *app, "put", "greeting", "hello")
         self.assertEqual(ctl(self.entry, *app, "get", "greeting"), "hello\n")
 

@@ -57,7 +57,7 @@ deploy_bundles() {
 # The script edits the configuration, which is taken from that page.
 deploy() {
   local n
-  ferrite ctl security certificates db-1 db-2 db-3 admin prometheus
+  ferrite ctl security certificates db-1 db-2 db-3 --client admin,prometheus
   (umask 077; openssl rand -hex 32 >master.key)
   eval "$(grep '> admin.profile' docs/operate/deploy-by-hand.md)"
   # shellcheck disable=SC2094 # the argument names a block of the page
@@ -130,6 +130,7 @@ on_machine() {
   }
   systemctl() {
     [[ $1 != reset-failed && ($1 != enable || $* == *--now*) ]] || return 0
+    [[ $1 != try-restart || -s ~/agent ]] || return 0
     [[ $* != *ferrite-agent ]] || { agent_unit "$1"; return; }
     case $1 in
       show) if is_running; then echo running; else echo dead; fi ;;

@@ -38,12 +38,12 @@ impl Certificates {
         Ok(Certificates(dir))
     }
 
-    /// Returns the table `[security]` of the nodes.
+    /// Returns the table `[security]` of the nodes. Their cluster is open until its first grant.
     pub fn settings(&self) -> String {
         let [ca, cert, key] = self.files(NODE);
         format!(
             "[security]\nca-path = {ca:?}\ncert-path = {cert:?}\nkey-path = {key:?}\n\
-             peer-allowed-cn = [{NODE:?}]\nadmin-allowed-cn = [{ADMIN:?}]\n"
+             peer-allowed-cn = [{NODE:?}]\nadmin-allowed-cn = [{ADMIN:?}]\nopen-access = true\n"
         )
     }
 

@@ -75,6 +75,8 @@ pub enum Error {
     WrittenByTidb { location: String },
     #[error("cannot decode {path}: it is corrupt, or {advice}")]
     Undecodable { path: String, advice: &'static str },
+    #[error("the cluster encrypts its data, but this backup would have it in plain text; {0}")]
+    Unencrypted(&'static str),
     #[error("invalid encryption key: {0}")]
     Key(&'static str),
     #[error(

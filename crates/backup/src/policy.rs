@@ -58,6 +58,7 @@ pub fn restrict(policy: &mut Policy, latest: &Policy) {
         });
     policy.grants = kept.collect();
     revocation::merge(&mut policy.revocations, &latest.revocations);
+    policy.security.clone_from(&latest.security);
     if latest.enforcement() == Enforcement::On {
         policy.set_enforcement(Enforcement::On);
     }
@@ -83,7 +84,8 @@ pub fn update(policy: &mut Policy, mut records: Vec<Record>) {
     }
     records.retain(|record| record.policy.version >= policy.version);
     records.sort_by_key(|record| record.policy.version);
-    for record in records {
+    for mut record in records {
+        policy.security = record.policy.security.take().or(policy.security.take());
         if is_lost(policy, &record.policy) {
             continue;
         }
@@ -108,6 +110,7 @@ pub fn inherit(mut current: LogTenants, mut previous: LogTenants) -> LogTenants 
     revocation::merge(&mut old.revocations, &policy.revocations);
     policy.revocations.clone_from(&old.revocations);
     if is_lost(&old, policy) {
+        old.security = policy.security.take().or(old.security);
         *policy = old;
     } else {
         extend(policy, take_other_keyspaces(&mut old, &ids));

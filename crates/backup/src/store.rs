@@ -71,6 +71,8 @@ pub struct Parts {
     pub scratch_dir: PathBuf,
     pub dialer: tls::Dialer,
     pub store_address: StoreAddress,
+    /// Returns true if the cluster's data may leave it only encrypted.
+    pub requires_encryption: Box<dyn Fn() -> bool + Send + Sync>,
 }
 
 /// Serves `ferrite ctl` and BR. Cheap to clone.

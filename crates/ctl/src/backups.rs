@@ -115,6 +115,9 @@ struct CreateArgs {
     to: String,
     #[command(flatten)]
     key: KeyArgs,
+    /// Write plain text although the cluster encrypts its data.
+    #[arg(long)]
+    allow_unencrypted: bool,
     /// The file format.
     #[arg(long, value_enum, default_value_t = FormatArg::Ferrite)]
     format: FormatArg,
@@ -193,7 +196,7 @@ pub struct RestoreArgs {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 enum Skipped {
-    /// Grants and quotas. The cluster does not start to enforce grants.
+    /// Grants and quotas. In an open cluster, every client can then use the keys.
     Grants,
     /// Placement rules, location labels and the number of replicas.
     Rules,
@@ -215,6 +218,14 @@ enum Risk {
     UnsafeRules,
     /// The data does not seem to fit on the stores' disks.
     LowSpace,
+    /// The data is from a cluster that encrypts, and this one does not.
+    Unencrypted,
+    /// Two copies of a cluster have used the directory, so the data may be that of the other one.
+    Disputed,
+    /// The log has fewer of the selected keys than its backups, so only those are restored.
+    Partial,
+    /// The backup cannot be marked as in use, so a prune could delete it after the existing data is gone.
+    Unmarked,
 }
 
 #[derive(Debug, clap::Args)]
@@ -281,6 +292,10 @@ pub async fn restore(global: &Args, out: &mut Output<impl Write>, args: &Restore
         force_rules: allows(Risk::UnsafeRules),
         skip_space_check: allows(Risk::LowSpace),
         allow_empty: allows(Risk::Empty),
+        allow_unencrypted: allows(Risk::Unencrypted),
+        allow_disputed: allows(Risk::Disputed),
+        allow_partial: allows(Risk::Partial),
+        allow_unmarked: allows(Risk::Unmarked),
     };
     if args.dry_run {
         let cluster = crate::connect_for_job(global).await?;
@@ -335,6 +350,7 @@ async fn create(global: &Args, out: &mut Output<impl Write>, args: &CreateArgs) 
         rate_limit: args.rate_limit,
         keep_history: args.keep_history.map(|span| span.0),
         allow_empty: args.allow_empty,
+        allow_unencrypted: args.allow_unencrypted,
         is_log_base: false,
         records_failure: true,
     };

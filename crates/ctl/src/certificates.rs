@@ -12,7 +12,8 @@ use super::output::Output;
 
 const EXAMPLES: &str = "\
 Examples:
-  ferrite ctl security certificates db-1 db-2 db-3 admin    three servers and a client
+  ferrite ctl security certificates db-1 db-2 db-3          three nodes
+  ferrite ctl security certificates --client admin,shop     two clients
   ferrite ctl security certificates db-4=db-4.example.com,10.0.0.4
   ferrite ctl security certificates --days 90 db-1          renew db-1, without a restart
   ferrite ctl security certificates revoke leaked.pem       lock out one certificate
@@ -32,8 +33,11 @@ pub struct CertificatesArgs {
     /// Validity in days.
     #[arg(long, value_name = "NUMBER", default_value_t = 365, value_parser = clap::value_parser!(u32).range(1..=36_500))]
     days: u32,
-    /// Common names. For a server, use its host name, and add other names and IP addresses after `=`.
-    #[arg(required = true, value_name = "NAME[=HOST,...]")]
+    /// The common names of people and applications, whose certificates are not valid for a server.
+    #[arg(long, value_name = "NAME", value_delimiter = ',', value_parser = Subject::parse_client)]
+    client: Vec<Subject>,
+    /// The host names of nodes. Add a node's other names and IP addresses after `=`. A renewed certificate keeps its kind.
+    #[arg(required_unless_present = "client", value_name = "NAME[=HOST,...]")]
     names: Vec<Subject>,
     #[command(subcommand)]
     action: Option<Action>,
@@ -50,7 +54,7 @@ enum Action {
 pub async fn run(args: &crate::Args, out: &mut Output<impl Write>, certificates: &CertificatesArgs) -> anyhow::Result<bool> {
     match &certificates.action {
         None => issue(out, certificates),
-        Some(Action::Revoke(revocation)) => revoke::run(args, out, revocation).await,
+        Some(Action::Revoke(revocation)) => revoke::run(args, out, revocation, &certificates.dir).await,
         Some(Action::Revoked) => revoke::list(args, out).await,
     }
 }
@@ -58,7 +62,7 @@ pub async fn run(args: &crate::Args, out: &mut Output<impl Write>, certificates:
 fn issue(out: &mut Output<impl Write>, args: &CertificatesArgs) -> anyhow::Result<bool> {
     let issuer = open_or_create(&args.dir)?;
     let mut rows = Vec::new();
-    for subject in &args.names {
+    for subject in args.names.iter().chain(&args.client) {
         let (files, hosts) = issuer.issue(subject, args.days)?;
         rows.push(vec![
             ("name", json!(subject.name)),

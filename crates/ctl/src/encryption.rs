@@ -1,4 +1,4 @@
-//! `encryption`: shows the keys of all nodes, and rotates them.
+//! `encryption`: shows the keys of all nodes, rotates them, and sets whether the cluster requires encryption.
 
 use std::collections::BTreeSet;
 use std::io::Write;
@@ -8,10 +8,12 @@ use crypto::Report;
 use dashboard::Summary;
 use futures::{StreamExt, stream};
 use net::addr::strip_scheme;
+use proto::ferrite_tenant::Enforcement;
 use serde_json::Value;
 
 use super::Args;
 use super::output::{Field, Output, size};
+use crate::tenants::Link;
 
 const NODES_AT_ONCE: usize = 16;
 
@@ -33,10 +35,24 @@ enum Action {
     List,
     /// Start new data keys. Each node first reads its master key again, and changes to it if it is new.
     Rotate,
+    /// Reject backups, standbys and new nodes that would have the data in plain text. The first store with a master key does so,
+    /// unless its configuration is TiKV's.
+    On,
+    /// Allow them. The nodes keep encrypting as their configuration says.
+    Off {
+        /// Confirm the change.
+        #[arg(long, required = true)]
+        yes: bool,
+    },
 }
 
 /// Fails after printing the other nodes if one of them fails.
 pub async fn run(global: &Args, out: &mut Output<impl Write>, args: &EncryptionArgs) -> anyhow::Result<bool> {
+    match args.action {
+        Some(Action::On) => return require(global).await,
+        Some(Action::Off { .. }) => return Link::connect(global).await?.set_encryption(Enforcement::Off).await,
+        None | Some(Action::List | Action::Rotate) => {}
+    }
     let (client, mut summary) = super::status::fetch(global).await?;
     // Keys can also be listed and rotated while PD has no leader.
     if summary.is_current
@@ -61,7 +77,7 @@ pub async fn run(global: &Args, out: &mut Output<impl Write>, args: &EncryptionA
 
     let ask = async |(_, address): &(&str, &String)| match args.action {
         Some(Action::Rotate) => client.rotate_keys(address).await,
-        None | Some(Action::List) => client.encryption(address, global.timeout.0).await,
+        _ => client.encryption(address, global.timeout.0).await,
     };
     let reports: Vec<_> = stream::iter(&nodes).map(ask).buffered(NODES_AT_ONCE).collect().await;
     let (mut table, mut failed) = (Vec::new(), 0);
@@ -78,6 +94,17 @@ pub async fn run(global: &Args, out: &mut Output<impl Write>, args: &EncryptionA
     out.flush()?;
     ensure!(failed == 0, "{failed} of {} nodes failed", nodes.len());
     Ok(true)
+}
+
+async fn require(global: &Args) -> anyhow::Result<bool> {
+    let mut link = Link::connect(global).await?;
+    let (_, survey) = link.survey().await?;
+    ensure!(
+        survey.plain_nodes.is_empty(),
+        "nothing was changed: first give a master key to {}; see docs/operate/encrypt.md",
+        survey.plain_nodes.join(", ")
+    );
+    link.set_encryption(Enforcement::On).await
 }
 
 /// Asks PD for the nodes. A summary can be several seconds old, and a rotation must not skip a new node.

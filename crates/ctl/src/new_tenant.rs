@@ -19,7 +19,7 @@ use net::revoked::certificate_of;
 use net::security::SecurityConfig;
 use proto::ferrite_pd::MakeKeyspaceRequest;
 use proto::ferrite_tenant::grant::Scope;
-use proto::ferrite_tenant::{Access, Certificate, Enforcement, Policy, Revocation};
+use proto::ferrite_tenant::{Access, Certificate, Enforcement, Grant, Policy, Revocation};
 use proto::keyspacepb::{KeyspaceMeta, KeyspaceState};
 use serde_json::{Value, json};
 
@@ -109,6 +109,8 @@ pub async fn run(args: &Args, out: &mut Output<impl Write>, command: &TenantArgs
     let configs = member_configs(args).await?;
     configs.iter().try_for_each(|(_, config)| check_roles(config, name))?;
     let mut link = Link::connect(args).await?;
+    // An empty list stands for names that the configuration does not show.
+    check_has_no_role(name, &link.survey().await?.1.role_names)?;
     let described = link.describe().await?;
     let tenant = Tenant {
         name,
@@ -148,7 +150,11 @@ pub async fn run(args: &Args, out: &mut Output<impl Write>, command: &TenantArgs
         ("entry-endpoints", entries.join(",")),
         ("keyspace", keyspace.clone().unwrap_or_default()),
     ];
-    write_profile(&path, &settings, &issuer.issue_after(&Subject::named(name), *days, cutoff)?.0)?;
+    write_profile(
+        &path,
+        &settings,
+        &issuer.issue_after(&Subject::client(name), *days, cutoff)?.0,
+    )?;
     let is_used = |endpoint: &String| endpoints(args).contains(&endpoint.as_str()) || entries.contains(endpoint);
     if let Some(kept) = tenant.profile.filter(|kept| replaces && !kept.endpoints.iter().any(is_used)) {
         eprintln!(
@@ -234,22 +240,24 @@ fn check_roles(config: &Value, name: &str) -> Result<()> {
     if let Some(obstacle) = security.grant_obstacle() {
         anyhow::bail!("the cluster cannot confine a tenant, because {obstacle}");
     }
-    let is_in = |list: &[String]| list.iter().any(|listed| listed == name);
+    let roles = [
+        security.peer_allowed_cn,
+        security.admin_allowed_cn,
+        security.metrics_allowed_cn,
+    ];
+    check_has_no_role(name, &roles.concat())?;
     ensure!(
-        !is_in(
-            &[
-                security.peer_allowed_cn,
-                security.admin_allowed_cn,
-                security.metrics_allowed_cn
-            ]
-            .concat()
-        ),
+        security.cert_allowed_cn.is_empty() || security.cert_allowed_cn.iter().any(|listed| listed == name),
+        "{name} could not connect; first add it to security.cert-allowed-cn on every node"
+    );
+    Ok(())
+}
+
+fn check_has_no_role(name: &str, role_names: &[String]) -> Result<()> {
+    ensure!(
+        role_names.iter().all(|listed| listed != name),
         "{name} is the name of a node, an admin or a reader of metrics; choose another name, or after a leak see \
          docs/operate/leaked-certificate.md"
-    );
-    ensure!(
-        security.cert_allowed_cn.is_empty() || is_in(&security.cert_allowed_cn),
-        "{name} could not connect; first add it to security.cert-allowed-cn on every node"
     );
     Ok(())
 }
@@ -288,7 +296,7 @@ impl Tenant<'_> {
         ensure!(
             !must_exist || has_files || !scopes.is_empty() || self.keyspaces.iter().any(|keyspace| keyspace.name == name),
             "{name} has no grant, keyspace, profile or certificate; check the name with `ferrite ctl grants`, or run \
-             `ferrite ctl security certificates revoke --name {name}` and then `ferrite ctl tenant create {name}`"
+             `ferrite ctl security certificates revoke --name {name} --allow-unknown` and then `ferrite ctl tenant create {name}`"
         );
         let is_granted = |keyspace: &&KeyspaceMeta| scopes.contains(&Scope::Keyspace(keyspace.id));
         let granted = Vec::from_iter(
@@ -334,6 +342,12 @@ impl Tenant<'_> {
         });
         let own = Bytes::from(format!("{name}/"));
         let prefix = prefixes.min_by_key(|prefix| *prefix != own).unwrap_or(own);
+        let covers =
+            |grant: &&Grant| matches!(&grant.scope, Some(Scope::Prefix(other)) if !other.is_empty() && prefix.starts_with(other));
+        let other = self.policy.grants.iter().find(covers);
+        if let Some(Grant { name: other, .. }) = other.filter(|_| keyspace.is_none() && scopes.is_empty() && !must_exist) {
+            anyhow::bail!("the grant of {other:?} covers the prefix {name}/; choose another name");
+        }
         let scope = keyspace
             .as_ref()
             .map_or(Scope::Prefix(prefix.clone()), |found| Scope::Keyspace(found.id));

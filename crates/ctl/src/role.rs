@@ -6,7 +6,6 @@ use client::{AbortKind, Api, Keyspace};
 use pd::role::Entry;
 use recovery::{Site, lease};
 
-/// The lookup only improves a message.
 const TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Adds to a store's rejection of fenced keys, because only PD knows the primary.
@@ -20,11 +19,11 @@ pub async fn explain(site: &Site, error: anyhow::Error) -> anyhow::Error {
     }
 }
 
-/// Follows a change that every role accepts, but that does not reach the primary.
-pub async fn warn_unless_primary(args: &crate::Args) {
-    if let Some(entry) = find(&crate::site(args)).await {
-        eprintln!("warning: {entry}, which does not get this change; make it there too");
-    }
+/// Follows a change that every role accepts. Returns false, after a message, if the primary must get it too.
+pub async fn has_reached_primary(args: &crate::Args) -> bool {
+    let entry = find(&crate::site(args)).await.filter(|_| !args.ignore_role);
+    let entry = entry.inspect(|entry| eprintln!("{entry}, which does not get this change; make it there too"));
+    entry.is_none()
 }
 
 /// Returns `None` for a primary, and for a tenant, which cannot read the roles.

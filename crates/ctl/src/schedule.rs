@@ -152,10 +152,13 @@ enum SchedulerAction {
     Balance { state: Switch },
     /// Set the store labels across which replicas are spread.
     ///
-    /// List them from the largest failure domain to the smallest, such as `zone,host`. Without labels, it clears them.
+    /// List them from the largest failure domain to the smallest, such as `zone,host`.
     LocationLabels {
-        #[arg(value_delimiter = ',')]
+        #[arg(value_delimiter = ',', required_unless_present = "clear")]
         keys: Vec<String>,
+        /// Stop spreading replicas.
+        #[arg(long, conflicts_with = "keys")]
+        clear: bool,
     },
 }
 
@@ -245,7 +248,7 @@ impl SchedulerAction {
             SchedulerAction::EvictLeaders { store } => Kind::EvictLeaders(*store),
             SchedulerAction::AdmitLeaders { store } => Kind::AdmitLeaders(*store),
             SchedulerAction::Balance { state } => Kind::Balance(matches!(state, Switch::On)),
-            SchedulerAction::LocationLabels { keys } => Kind::LocationLabels(LocationLabels { keys: keys.clone() }),
+            SchedulerAction::LocationLabels { keys, .. } => Kind::LocationLabels(LocationLabels { keys: keys.clone() }),
         }))
     }
 }
@@ -258,12 +261,7 @@ pub async fn scheduler(
     time: Duration,
 ) -> anyhow::Result<bool> {
     if let Some(kind) = args.action.as_ref().unwrap_or(&SchedulerAction::List).change()? {
-        let clears_labels = matches!(&kind, Kind::LocationLabels(labels) if labels.keys.is_empty());
-        let is_changed = change(client, kind, time).await?;
-        if is_changed && clears_labels {
-            eprintln!("warning: cleared the location labels; to spread replicas again, pass labels such as `zone,host`");
-        }
-        return Ok(is_changed);
+        return change(client, kind, time).await;
     }
     let answer = settings(client).await?;
     let settings = answer.scheduling.unwrap_or_default();

@@ -9,6 +9,7 @@ pub mod switch_over;
 use std::io::Write;
 
 use anyhow::Result;
+use proto::ferrite_agent::Spec;
 
 use crate::Args;
 use crate::backups::schedule::create_standby;
@@ -47,6 +48,12 @@ enum Action {
         /// Confirm that this cluster loses the data that the source lacks, as an old primary does after a failover.
         #[arg(long)]
         yes: bool,
+        /// Do not copy the source's grants and quotas. In an open cluster, every client can then use the keys.
+        #[arg(long)]
+        skip_grants: bool,
+        /// Start although the source encrypts its data, and this cluster does not.
+        #[arg(long)]
+        allow_unencrypted: bool,
     },
     Follow(follow::FollowArgs),
     Compare(follow::CompareArgs),
@@ -57,7 +64,21 @@ enum Action {
 pub async fn run(global: &Args, out: &mut Output<impl Write>, args: &StandbyArgs) -> Result<bool> {
     match args.action.as_ref().unwrap_or(&Action::Status) {
         Action::Status => Box::pin(status::run(global, out)).await,
-        Action::Start { source, name, yes } => Box::pin(create_standby(global, name, source, *yes)).await.map(|()| true),
+        Action::Start {
+            source,
+            name,
+            yes,
+            skip_grants,
+            allow_unencrypted,
+        } => {
+            let spec = Spec {
+                may_overwrite: *yes,
+                skips_grants: *skip_grants,
+                allows_unencrypted: *allow_unencrypted,
+                ..Spec::standby_of(source)
+            };
+            Box::pin(create_standby(global, name, spec)).await.map(|()| true)
+        }
         Action::Follow(args) => Box::pin(args.run(global, out)).await,
         Action::Compare(args) => Box::pin(args.run(global, out)).await,
         Action::SwitchOver(args) => Box::pin(switch_over::run(global, out, args)).await,

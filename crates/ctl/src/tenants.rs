@@ -10,7 +10,9 @@ use client::{Api, ClientOptions, Pd, RawClient};
 use proto::ferrite_tenant::change::Kind;
 use proto::ferrite_tenant::grant::Scope;
 use proto::ferrite_tenant::tenants_client::TenantsClient;
-use proto::ferrite_tenant::{Access, Change, ChangeRequest, DescribeRequest, DescribeResponse, Enforcement, Grant, GrantList};
+use proto::ferrite_tenant::{
+    Access, Change, ChangeRequest, DescribeRequest, DescribeResponse, Enforcement, Grant, GrantList, Policy, SetSecurity, Survey,
+};
 use proto::keyspacepb::KeyspaceMeta;
 use tonic::transport::Channel;
 use tonic::{Code, Response, Status};
@@ -21,6 +23,7 @@ use crate::{Args, advise};
 
 /// PD waits twice for all nodes, for up to ten seconds each time.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(20);
+const SURVEY_TIMEOUT: Duration = Duration::from_secs(4);
 const RESPONSE_BYTES_MAX: usize = 128 << 20;
 
 const IF_LEAKED: &str = "if one has leaked, see docs/operate/leaked-certificate.md";
@@ -31,8 +34,8 @@ Examples:
   ferrite ctl grants add reports read --prefix orders/      API V1
   ferrite ctl grants add elector write --etcd-prefix /election/
 
-The first grant turns enforcement on. From then on, a certificate that is neither an admin nor a peer can use only what it is
-granted. See docs/operate/tenants.md.";
+A certificate that is neither an admin nor a peer can use only what it is granted. The first grant closes a cluster that is still
+open. See docs/operate/tenants.md.";
 
 /// Give a certificate access to a keyspace (--keyspace) or to key prefixes.
 #[derive(Debug, clap::Args)]
@@ -69,7 +72,9 @@ enum GrantsAction {
     List,
     Add(GrantArgs),
     Remove(RevokeArgs),
-    /// Enforce the grants. Exit code 1 if a node has not confirmed it.
+    /// Close an open cluster, and enforce the grants. Exit code 1 if a node has not confirmed it.
+    ///
+    /// Where the lists of peers and admins are empty, the nodes and the caller keep their roles.
     On,
     /// Let every client certificate use all data. The grants are kept, and new ones do not turn enforcement on.
     Off {
@@ -153,13 +158,13 @@ pub async fn grants(args: &Args, out: &mut Output<impl Write>, grants: &GrantsAr
     }
     let mut link = Link::connect(args).await?;
     match grants.action {
-        Some(GrantsAction::On) => return link.change(Kind::Enforce(Enforcement::On.into())).await,
+        Some(GrantsAction::On) => return close(&mut link).await,
         Some(GrantsAction::Off { .. }) => return link.change(Kind::Enforce(Enforcement::Off.into())).await.map(|_| true),
         None | Some(GrantsAction::List | GrantsAction::Add(_) | GrantsAction::Remove(_)) => {}
     }
     let described = link.describe().await?;
     let policy = described.policy.unwrap_or_default();
-    let is_enforced = described.requires_grants || policy.enforcement() == Enforcement::On;
+    let is_enforced = described.requires_grants || policy.enforces_grants();
     let row = |grant: &Grant| {
         let (kind, scope) = match grant.scope.as_ref()? {
             Scope::Keyspace(id) => {
@@ -184,7 +189,33 @@ pub async fn grants(args: &Args, out: &mut Output<impl Write>, grants: &GrantsAr
     } else if policy.grants.is_empty() {
         eprintln!("grants are enforced, and there are none: only admins and peers can use data");
     }
+    for (role, names) in [("peer", &policy.security().peers), ("admin", &policy.security().admins)] {
+        if is_enforced && !names.is_empty() {
+            eprintln!("an empty security.{role}-allowed-cn stands for {}", quoted(names));
+        }
+    }
     Ok(true)
+}
+
+async fn close(link: &mut Link) -> anyhow::Result<bool> {
+    let (policy, survey) = link.survey().await?;
+    let is_confirmed = link.change(Kind::Enforce(Enforcement::On.into())).await?;
+    let denied = ungranted(&policy, &survey);
+    if !denied.is_empty() && !policy.enforces_grants() {
+        eprintln!("these clients now need `ferrite ctl grants add`: {}", quoted(&denied));
+    }
+    Ok(is_confirmed)
+}
+
+/// Returns the names that have connected, and have neither a role nor a grant.
+pub(crate) fn ungranted(policy: &Policy, survey: &Survey) -> Vec<String> {
+    let granted = BTreeSet::from_iter(policy.grants.iter().map(|grant| &grant.name));
+    Vec::from_iter(survey.client_names.iter().filter(|name| !granted.contains(name)).cloned())
+}
+
+/// A name comes from a certificate, and may have any characters.
+pub(crate) fn quoted(names: &[String]) -> String {
+    Vec::from_iter(names.iter().map(|name| format!("{name:?}"))).join(", ")
 }
 
 impl Link {
@@ -225,6 +256,27 @@ impl Link {
             ..DescribeRequest::default()
         };
         call(self.timeout, self.client.describe(request)).await
+    }
+
+    /// Returns the policy, and what the nodes report. A leader of the previous release does not ask them.
+    pub async fn survey(&mut self) -> anyhow::Result<(Policy, Survey)> {
+        let request = DescribeRequest {
+            cluster_id: self.cluster_id,
+            surveys_nodes: true,
+            ..DescribeRequest::default()
+        };
+        let described = call(self.timeout + SURVEY_TIMEOUT, self.client.describe(request)).await?;
+        Ok((described.policy.unwrap_or_default(), described.survey.unwrap_or_default()))
+    }
+
+    /// Like [`Link::change`], for the record of encryption.
+    pub async fn set_encryption(&mut self, encryption: Enforcement) -> anyhow::Result<bool> {
+        self.pd.cluster_level().await?.require(gates::SECURITY_RECORD)?;
+        let set = SetSecurity {
+            encryption: Some(encryption.into()),
+            ..SetSecurity::default()
+        };
+        self.change(Kind::SetSecurity(set)).await
     }
 
     /// Applies a change. Returns false, after a warning, if a node has not confirmed it.
@@ -317,7 +369,7 @@ async fn call<A>(timeout: Duration, call: impl Future<Output = Result<Response<A
     }
 }
 
-fn list(name: &str, scopes: impl Iterator<Item = Option<Scope>>, access: Access) -> GrantList {
+pub(crate) fn list(name: &str, scopes: impl Iterator<Item = Option<Scope>>, access: Access) -> GrantList {
     let grant = |scope| Grant {
         name: name.to_owned(),
         scope,

@@ -1,5 +1,7 @@
 //! `upgrade`: shows the cluster level, and raises it.
 
+mod security;
+
 use std::io::Write;
 use std::time::Duration;
 
@@ -10,6 +12,7 @@ use dashboard::{Client, Error};
 use net::addr::strip_scheme;
 use serde_json::json;
 
+use self::security::{Choices, Decisions};
 use crate::output::Output;
 use crate::{Args, connect};
 
@@ -38,6 +41,8 @@ enum Action {
     ///
     /// Every PD member and store must be up and upgraded. The exit code is 0 once all have recorded the level, and 2 if nothing
     /// was changed. It is 1 if the level may have been raised: repeat the command then.
+    ///
+    /// It closes a cluster that has TLS and no grants, so it first asks about each name that would lose its access.
     Finish {
         /// Confirm the change.
         #[arg(long)]
@@ -45,6 +50,8 @@ enum Action {
         /// Retry for this long, for example during a rolling restart.
         #[arg(long, value_name = "SPAN", default_value = "0s", value_parser = str::parse::<TimeSpan>)]
         wait: TimeSpan,
+        #[command(flatten)]
+        choices: Choices,
     },
 }
 
@@ -58,14 +65,14 @@ struct Cluster {
 
 /// Runs the command. Returns true if the upgrade is finished.
 pub async fn run(args: &Args, out: &mut Output<impl Write>, upgrade: &UpgradeArgs) -> anyhow::Result<bool> {
-    let survey = match upgrade.action {
+    let survey = match &upgrade.action {
         None | Some(Action::Status) => Cluster::read(args).await?.survey,
-        Some(Action::Finish { yes, wait }) => {
+        Some(Action::Finish { yes, wait, choices }) => {
             ensure!(
-                yes,
+                *yes,
                 "no node can return to an earlier release once the upgrade is finished: pass --yes to confirm"
             );
-            match finish(args, wait.0).await? {
+            match finish(args, wait.0, choices).await? {
                 Some(survey) => survey,
                 None => return Ok(false),
             }
@@ -77,16 +84,34 @@ pub async fn run(args: &Args, out: &mut Output<impl Write>, upgrade: &UpgradeArg
 }
 
 /// Returns the survey that proves success, or `None` if the upgrade is unfinished. An error means that nothing was changed.
-async fn finish(args: &Args, wait: Duration) -> anyhow::Result<Option<Survey>> {
+async fn finish(args: &Args, wait: Duration, choices: &Choices) -> anyhow::Result<Option<Survey>> {
     let (mut deadline, mut may_be_raised) = (MonoTime::now() + wait, false);
-    let mut is_first_failure = true;
+    let (mut is_first_failure, mut decisions) = (true, None);
     loop {
-        let (obstacle, has_begun) = match Cluster::read(args).await {
+        let read = async {
+            let cluster = Cluster::read(args).await?;
+            // Only nodes of this release report who has connected.
+            if decisions.is_none() && cluster.survey.check_supported(TARGET).is_ok() {
+                decisions = Some(Decisions::make(args, choices).await?);
+            }
+            anyhow::Ok(cluster)
+        };
+        let read = read.await;
+        if let Some(Decisions { questions, .. }) = &decisions {
+            ensure!(questions.is_empty(), "nothing was changed: {}", questions.join("; also, "));
+        }
+        let (obstacle, has_begun) = match read {
             // Waiting cannot help.
             Err(error) if crate::floor::is_too_old(&error) => return Err(error),
             Err(error) => (error, false),
             Ok(Cluster { survey, .. }) if survey.level >= TARGET => match survey.check_recorded(TARGET) {
-                Ok(()) => return Ok(Some(survey)),
+                Ok(()) => match decisions.unwrap_or_default().record(args).await {
+                    Ok(()) => return Ok(Some(survey)),
+                    Err(error) => {
+                        eprintln!("the upgrade is unfinished: {error:#}. Repeat the command");
+                        return Ok(None);
+                    }
+                },
                 Err(nodes) => (anyhow!(nodes), true),
             },
             Ok(cluster) => match cluster.survey.check_supported(TARGET) {

@@ -312,10 +312,11 @@ impl Collector {
         timings: Timings,
         dir: &Path,
     ) -> Arc<Collector> {
+        let has_tls = dialer.is_secure();
         Arc::new(Collector {
             pd,
             client: Client::new(dialer),
-            reader: Reader::new(survey, gc_life_time),
+            reader: Reader::new(survey, gc_life_time, has_tls),
             history: Mutex::default(),
             node_history: Mutex::default(),
             heat: Mutex::default(),

@@ -55,6 +55,11 @@ pub struct Topology {
     pub shortfalls: Vec<String>,
     pub jobs: JobsView,
     pub cluster_level: ClusterLevel,
+    /// The cluster has TLS, and enforces no grants.
+    pub is_open: bool,
+    pub requires_encryption: bool,
+    /// The names of the schedules that write plain text without having been asked to.
+    pub plain_schedules: Vec<String>,
     /// The placement rules give some key range only one replica.
     pub has_single_replica: bool,
     /// The size of the live data in the etcd store, which [`pd::etcd::LIVE_BYTES_MAX`] limits.
@@ -187,11 +192,16 @@ pub struct Reader {
     survey: LatestSurvey,
     /// Zero if only clients advance safe points.
     gc_life_time: Duration,
+    has_tls: bool,
 }
 
 impl Reader {
-    pub fn new(survey: LatestSurvey, gc_life_time: Duration) -> Reader {
-        Reader { survey, gc_life_time }
+    pub fn new(survey: LatestSurvey, gc_life_time: Duration, has_tls: bool) -> Reader {
+        Reader {
+            survey,
+            gc_life_time,
+            has_tls,
+        }
     }
 
     /// Fails on a follower.
@@ -229,6 +239,8 @@ impl Reader {
             reason: operator.reason,
             age_seconds: operator.age_seconds,
         });
+        let backups = pd_server::backups::read(pd).await?;
+        let plain = backups.schedules.iter().filter(|schedule| schedule.is_plain_by_default());
         Ok(Topology {
             regions: stores.iter().map(|store| store.leaders as usize).sum(),
             stores,
@@ -248,6 +260,9 @@ impl Reader {
             shortfalls,
             jobs: JobsView::read(pd).await?,
             cluster_level: status.cluster_level,
+            is_open: self.has_tls && !status.tenants.enforces_grants(),
+            requires_encryption: status.tenants.requires_encryption(),
+            plain_schedules: plain.map(|schedule| schedule.name.clone()).collect(),
             has_single_replica,
             etcd_bytes: etcd_bytes(pd).await?,
             full_keyspaces: keyspaces::full(pd).await?,
@@ -390,7 +405,7 @@ mod tests {
             last_gap: None,
         };
         let due = |seconds| {
-            let reader = Reader::new(LatestSurvey::default(), Duration::from_secs(seconds));
+            let reader = Reader::new(LatestSurvey::default(), Duration::from_secs(seconds), false);
             reader.due_safe_points(&states, &Policy::default()).pop()
         };
         let stall_seconds = [0, 1, 60, 86_400].map(|seconds| due(seconds).map(|due| due.stall_seconds));

@@ -142,7 +142,8 @@ pub trait Engine: Send + Sync + fmt::Debug + 'static {
     }
 
     /// Rewrites everything but the SSTs and blob files with the current key of the [`Disk`](crate::disk::Disk).
-    /// [`compact_range`](Engine::compact_range) rewrites those. Cheap if there is nothing to do.
+    /// [`compact_range`](Engine::compact_range) rewrites those, and background compactions rewrite the ones in
+    /// plain text after this call. Cheap if there is nothing to do.
     fn reseal(&self) -> Result<()> {
         Ok(())
     }

@@ -1,7 +1,8 @@
 //! Encryption at rest in a running process: opens the keyrings, rotates their keys, and retires the old ones.
 //!
 //! A PD member replaces its two files at its next write after a rotation, and retires its keys itself. For a store, the task of
-//! [`Part::maintain`] moves the logs and the manifest to the current key. SSTs follow as they are compacted.
+//! [`Part::maintain`] moves the logs and the manifest to the current key. SSTs follow as they are compacted, which starts
+//! at once for those in plain text.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -104,6 +105,14 @@ impl Encryption {
         }
         if role.has_pd() {
             check(&pd, pd::log::file::is_encrypted(&pd))?;
+        }
+        if masters.config().is_on()
+            && let Some(copy) = plain_copy(data_dir)
+        {
+            anyhow::bail!(
+                "{} has old data in plain text; delete it before you turn encryption on",
+                copy.display()
+            );
         }
         Ok(())
     }
@@ -216,6 +225,16 @@ impl Opened {
         }
         Ok(())
     }
+}
+
+/// Returns a directory that a conversion or a move has left beside a part that is not encrypted yet.
+fn plain_copy(data_dir: &Path) -> Option<PathBuf> {
+    let original = Some(data_dir.join("store/engine.rocksdb"));
+    let original = original.filter(|dir| dir.exists() && !engine::is_encrypted(&data_dir.join("store/engine")));
+    let entries = std::fs::read_dir(data_dir).into_iter().flatten().flatten();
+    let mut moved = entries.filter(|entry| entry.file_name().to_string_lossy().starts_with("pd.before-move"));
+    let is_plain = |dir: &Path| !pd::log::file::is_encrypted(dir);
+    original.or_else(|| moved.find_map(|entry| Some(entry.path()).filter(|dir| is_plain(dir) && is_plain(&data_dir.join("pd")))))
 }
 
 fn change_master(dir: &Path, keyring: &Keyring, masters: &MasterKeys) -> crypto::Result<()> {

@@ -11,6 +11,7 @@ mod cluster_file;
 mod combined;
 mod entry_port;
 mod key_service;
+mod newcomer;
 mod own_files;
 mod pd;
 mod peer_trust;
@@ -104,7 +105,7 @@ pub fn run_process(config: &Config, work: impl Future<Output = anyhow::Result<()
 async fn serve(config: &Config, load: LoadConfig, log_file: LogFile) -> anyhow::Result<()> {
     let mut stop_signal = StopSignal::new()?;
     let hangup = signal(SignalKind::hangup()).context("listen for signals")?;
-    let security = Security::open(&config.security)?;
+    let security = Security::open(&config.security, !config.is_upstream)?;
     let store_dir = config.server.data_dir.join("store");
     security.tenants.set_data_dir(&config.server.data_dir);
     security.tenants.revoked().load(&config.server.data_dir)?;

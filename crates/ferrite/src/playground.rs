@@ -202,7 +202,7 @@ impl Playground {
         let status_listener = port(20180, "--status-addr")?;
         // Stores register this address with PD, and TiDB connects to it.
         config.server.status_addr = status_listener.local_addr()?.to_string();
-        let (config, security) = (&config, Security::open(&config.security)?);
+        let (config, security) = (&config, Security::open(&config.security, true)?);
         let status = Status::new(config, &security, [PD, STORE]);
         let status_port = node::serve_status(status_listener, config, &status, &security)?;
         let pds = start_pds(config, &security, args, &dir, &status).await?;
@@ -279,6 +279,7 @@ fn make_certificates(dir: &Path) -> anyhow::Result<(SecurityConfig, ClientFiles)
         ca_path: server.ca,
         cert_path: server.cert,
         key_path: server.key,
+        admin_allowed_cn: vec!["client".to_owned()],
         ..SecurityConfig::default()
     };
     Ok((security, ClientFiles { ca, cert, key }))

@@ -14,14 +14,15 @@ use tls::{Credential, NodeCertificate, Pem};
 /// The CA's name. Certificates identify their issuer by this name and its key, so it must not change.
 const AUTHORITY: &str = "ferrite authority";
 
-/// Every certificate is valid for these hosts.
+/// Every certificate of a node is valid for these hosts.
 const DEFAULT_HOSTS: [&str; 2] = ["localhost", "127.0.0.1"];
 
 /// Whom a certificate is for. Its text is `NAME[=HOST,...]`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Subject {
     pub name: String,
-    /// Starts with the name. If there are no other hosts, a renewed certificate keeps its previous ones.
+    /// Empty for a client, and otherwise starts with the name. If that is all, a renewed certificate keeps its previous hosts, or
+    /// stays that of a client.
     hosts: Vec<String>,
 }
 
@@ -52,6 +53,22 @@ impl Subject {
             name: name.to_owned(),
             hosts: vec![name.to_owned()],
         }
+    }
+
+    /// Like [`Subject::named`], for a certificate that is not valid for a server.
+    pub fn client(name: &str) -> Subject {
+        Subject {
+            name: name.to_owned(),
+            hosts: Vec::new(),
+        }
+    }
+
+    /// Parses the name of a client.
+    pub fn parse_client(text: &str) -> Result<Subject, String> {
+        if text.contains('=') {
+            return Err("a client has no hosts".into());
+        }
+        Ok(Subject::client(&text.parse::<Subject>()?.name))
     }
 }
 
@@ -94,7 +111,9 @@ impl Issuer {
     /// Like [`Issuer::issue`]. The certificate counts as later than `after` and than its predecessor, even if the clock is behind.
     pub fn issue_after(&self, subject: &Subject, days: u32, after: WallTime) -> anyhow::Result<(Files, Vec<String>)> {
         let Subject { name, hosts } = subject;
-        let after = self.latest(name).map_or(after, |previous| previous.issued_at.max(after));
+        let previous = self.latest(name);
+        let is_renewal = previous.as_ref().is_some_and(|previous| previous.names.contains(name));
+        let after = previous.map_or(after, |previous| previous.issued_at.max(after));
         let at = WallTime::now().max(WallTime(after.0.saturating_add(1)));
         let dir = &self.dir;
         let files = Files {
@@ -103,14 +122,20 @@ impl Issuer {
             key: dir.join(format!("{name}.key")),
         };
         let mut hosts = hosts.clone();
-        if hosts.len() == 1 {
-            hosts.extend(authority::hosts(&files.cert).into_iter().flatten());
+        match authority::hosts(&files.cert).filter(|_| hosts.len() == 1) {
+            Some(previous) if previous.is_empty() && is_renewal => hosts.clear(),
+            previous => hosts.extend(previous.into_iter().flatten()),
         }
+        let is_client = hosts.is_empty();
         hosts.retain(|host| !DEFAULT_HOSTS.contains(&host.as_str()));
         let mut seen = BTreeSet::new();
         hosts.retain(|host| seen.insert(host.clone()));
         let valid = Duration::from_secs(u64::from(days) * 24 * 60 * 60);
-        let issued = self.authority.issue_at(name, &hosts, valid, at)?;
+        let issued = if is_client {
+            self.authority.issue_for_client(name, valid, at)
+        } else {
+            self.authority.issue_at(name, &hosts, valid, at)?
+        };
         files
             .write_identity(&issued)
             .with_context(|| format!("write to {}", dir.display()))?;
@@ -132,6 +157,25 @@ fn lock(dir: &Path) -> Option<File> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_renewal_keeps_the_kind_of_a_certificate_unless_it_has_hosts() {
+        let dir = tempfile::tempdir().unwrap();
+        let issuer = Issuer::create(dir.path()).unwrap();
+        let is_server = |subject: Subject| {
+            let (files, _) = issuer.issue(&subject, 1).unwrap();
+            let certificate = NodeCertificate::load(&files.cert.into(), &files.ca.into()).unwrap();
+            assert!(certificate.is_trusted());
+            certificate.rejection().is_none() && certificate.covers("localhost")
+        };
+        let subjects = [
+            Subject::client("a"),
+            Subject::named("a"),
+            "a=b".parse().unwrap(),
+            Subject::named("a"),
+        ];
+        assert_eq!(subjects.map(is_server), [false, false, true, true]);
+    }
 
     #[test]
     fn subjects_are_parsed() {

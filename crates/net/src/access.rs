@@ -26,7 +26,7 @@ pub use self::names::AllowedNames;
 use self::names::Roles;
 pub use self::routes::{DATA_PREFIX, route_role, route_tenant_rule};
 use crate::rpcs::Rpc;
-use crate::tenants::{Caller, FORWARDED, Registry};
+use crate::tenants::{Caller, FORWARDED, Registry, Rules};
 
 /// Clients of PD match "not leader", and then try another member.
 const STARTING: &str = "not leader: this node is starting, and has not loaded the grants yet";
@@ -97,7 +97,8 @@ impl Policy {
         let hosts = || AllowedHosts::only(&[&self.allowed_hosts[..], &self.own_hosts].concat());
         Permissions {
             roles,
-            listed_roles: self.names.borrow().listed_roles(names),
+            listed_roles: listed_roles(&self.names.borrow(), &self.tenants, names),
+            was_limited: self.tenants.limits_roles(),
             names: self.names.clone(),
             tenants: self.tenants.clone(),
             hosts: names.is_none().then(hosts),
@@ -107,19 +108,25 @@ impl Policy {
 
     /// Completes when a certificate with these common names no longer has exactly the roles of `granted`.
     pub(crate) fn roles_changed(&self, names: Vec<String>, granted: &Permissions) -> impl Future<Output = ()> + use<> {
-        let (sender, tenants) = (self.names.clone(), self.tenants.clone());
-        let (roles, listed_roles) = (granted.roles, granted.listed_roles);
-        let relies_on_empty_list = roles != listed_roles && !tenants.is_enforced();
+        let (mut lists, tenants) = (self.names.subscribe(), self.tenants.clone());
+        let (roles, listed, was_limited) = (granted.roles, granted.listed_roles, granted.was_limited);
+        // The sender must outlive the receiver.
+        let sender = self.names.clone();
         async move {
-            let mut lists = sender.subscribe();
-            let has_changed = |allowed: &AllowedNames| {
-                allowed.roles(Some(&names)) != roles
-                    || (tenants.is_enforced() && allowed.listed_roles(Some(&names)) != listed_roles)
-            };
-            tokio::select! {
-                // This cannot fail while `sender` exists.
-                () = async { drop(lists.wait_for(has_changed).await) } => {}
-                () = tenants.wait_for(|rules| rules.is_enforced()), if relies_on_empty_list => {}
+            loop {
+                let (rules, allowed) = (tenants.rules(), sender.borrow().clone());
+                if allowed.roles(Some(&names)) != roles
+                    || listed_roles(&allowed, &tenants, Some(&names)) != listed
+                    || (roles != listed && rules.limits_roles() != was_limited)
+                {
+                    return;
+                }
+                let differs =
+                    |new: &Rules| new.limits_roles() != rules.limits_roles() || new.policy().security != rules.policy().security;
+                tokio::select! {
+                    _ = lists.changed() => {}
+                    () = tenants.wait_for(differs), if allowed.has_empty_list() => {}
+                }
             }
         }
     }
@@ -130,6 +137,8 @@ pub(crate) struct Permissions {
     roles: Roles,
     /// The roles while grants are enforced.
     listed_roles: Roles,
+    /// Those applied when the connection was made.
+    was_limited: bool,
     /// `None` with a client certificate. The client has then verified the server's name.
     hosts: Option<AllowedHosts>,
     /// Programs may reach the listener under names that nobody has configured.
@@ -140,7 +149,7 @@ pub(crate) struct Permissions {
 
 impl Permissions {
     pub fn has(&self, role: Role) -> bool {
-        if self.tenants.is_enforced() {
+        if self.tenants.limits_roles() {
             self.listed_roles
         } else {
             self.roles
@@ -155,7 +164,12 @@ impl Permissions {
 
     /// Returns true if grants never restrict a certificate with these common names.
     pub fn are_privileged(&self, names: &[String]) -> bool {
-        self.names.borrow().listed_roles(Some(names)).is_admin
+        listed_roles(&self.names.borrow(), &self.tenants, Some(names)).is_admin
+    }
+
+    /// Returns true if a certificate with these common names is an admin only because the cluster is open.
+    pub fn are_open_admins(&self, names: &[String]) -> bool {
+        !self.tenants.limits_roles() && self.names.borrow().roles(Some(names)).is_admin
     }
 
     /// Returns the response to send if `request` is rejected. `rpc` is the row of its path. `caller` differs from the connection
@@ -191,7 +205,8 @@ impl Permissions {
         let deny = |role: Role| Err(Status::permission_denied(caller.deny(&path[1..], role.denial(path))).into_http());
         // Clients probe for newer RPCs and fall back on this status.
         let unimplemented = || Err(Status::unimplemented("").into_http());
-        if self.awaits_policy(|| rpc.map(|rpc| rpc.tenants)) {
+        // The peers of a new cluster learn the policy only once they have accepted each other.
+        if rpc.is_none_or(|rpc| rpc.role != Role::Peer) && self.awaits_policy(|| rpc.map(|rpc| rpc.tenants)) {
             return Err(Status::unavailable(STARTING).into_http());
         }
         if caller.is_tenant() && self.has(Role::Client) {
@@ -266,6 +281,11 @@ impl Permissions {
             _ => Ok(()),
         }
     }
+}
+
+fn listed_roles(lists: &AllowedNames, tenants: &Registry, names: Option<&[String]>) -> Roles {
+    let implied = (lists.has_empty_list() && names.is_some()).then(|| tenants.implied_roles());
+    lists.listed_roles(names, &implied.unwrap_or_default())
 }
 
 /// Records the denial of a request with a revoked certificate, and returns the response in the form that its client expects.

@@ -283,7 +283,17 @@ impl Port {
         if let Some(dismisses) = self.served.dismisses.clone() {
             closers.spawn(close_after(dismissed(dismisses), stop.clone(), abort.clone()));
         }
+        if let Some(certificate) = connection.certificate.as_ref().filter(|it| !it.authority.is_empty()) {
+            let removed = self
+                .served
+                .policy
+                .tenants
+                .clone()
+                .authority_removed(certificate.authority.clone());
+            closers.spawn(close_after(removed, stop.clone(), abort.clone()));
+        }
         if let Some(names) = connection.names() {
+            self.served.policy.tenants.on_connection(names);
             let changed = self.served.policy.roles_changed(names.to_vec(), &permissions);
             // The client gets its new roles when it reconnects.
             closers.spawn(close_after(changed, stop.clone(), abort));

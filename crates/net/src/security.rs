@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use base::{MonoTime, WallTime, section};
 use prometheus::IntGauge;
+use proto::ferrite_tenant::{NodeSecurity, Policy};
 use tls::{Acceptor, ClientAuth, ClientOptions, Dialer, Identity, Pem, ServerOptions};
 use tokio::sync::watch;
 
@@ -28,14 +29,17 @@ section! { "security",
         /// by the CA.
         pub cert_allowed_cn: Vec<String> = Vec::new(),
         /// Common names that may act as a store or PD member: Raft traffic, heartbeats and joining. They also have the admin
-        /// role. Empty allows every certificate that may connect.
+        /// role. Empty allows this node's own name, and in an open cluster every certificate that may connect.
         pub peer_allowed_cn: Vec<String> = Vec::new(),
         /// Common names that may administer the cluster: unsafe recovery, scheduling, cluster configuration, destroying ranges
-        /// and profiling. Empty allows every certificate that may connect.
+        /// and profiling. Empty allows the peers, and in an open cluster every certificate that may connect.
         pub admin_allowed_cn: Vec<String> = Vec::new(),
         /// Common names that may only read `/metrics`, `/ready` and `/live` on the status port, such as that of Prometheus. They
         /// have no other role, even if the other lists are empty.
         pub metrics_allowed_cn: Vec<String> = Vec::new(),
+        /// Create an open cluster, in which every certificate can use all data until `ferrite ctl grants on`. Set it on all nodes.
+        /// It changes no existing cluster.
+        pub open_access: bool = false,
         /// Require a client certificate on the status port. If false, anyone who reaches it can read metrics, configuration and
         /// profiles.
         pub status_client_cert: bool = true,
@@ -56,11 +60,22 @@ impl SecurityConfig {
     pub fn grant_obstacle(&self) -> Option<&'static str> {
         let obstacles = [
             (!self.is_on(), "TLS is off"),
-            (self.peer_allowed_cn.is_empty(), "security.peer-allowed-cn is empty"),
-            (self.admin_allowed_cn.is_empty(), "security.admin-allowed-cn is empty"),
             (!self.status_client_cert, "security.status-client-cert is false"),
         ];
         obstacles.into_iter().find_map(|(applies, text)| applies.then_some(text))
+    }
+
+    /// `may_start_encryption` is false for a node whose master key says nothing about the cluster.
+    fn describe(&self, may_start_encryption: bool) -> NodeSecurity {
+        NodeSecurity {
+            peers: self.peer_allowed_cn.clone(),
+            admins: self.admin_allowed_cn.clone(),
+            monitors: self.metrics_allowed_cn.clone(),
+            is_open_by_choice: self.open_access,
+            encrypts: self.encryption.is_on(),
+            starts_encryption: self.encryption.is_on() && may_start_encryption,
+            seen_names: Vec::new(),
+        }
     }
 
     fn allowed_names(&self) -> AllowedNames {
@@ -117,21 +132,27 @@ pub struct Security {
     /// For the [`Policy`](crate::access::Policy) of each listener.
     pub names: watch::Sender<AllowedNames>,
     pub tenants: Registry,
+    may_start_encryption: bool,
 }
 
 impl Security {
-    /// Loads the certificate files. An error names the unusable file and the reason.
-    pub fn open(config: &SecurityConfig) -> Result<Security, tls::Error> {
+    /// Loads the certificate files. An error names the unusable file and the reason. With `may_start_encryption`, a master key of
+    /// this node makes the cluster require encryption.
+    pub fn open(config: &SecurityConfig, may_start_encryption: bool) -> Result<Security, tls::Error> {
         let tenants = if config.is_on() {
             Registry::pending()
         } else {
             Registry::default()
         };
-        tenants.set_obstacle(config.grant_obstacle());
+        tenants.configure(config.describe(may_start_encryption), config.grant_obstacle());
+        if config.open_access {
+            tenants.assume(&Policy::default());
+        }
         if !config.is_on() {
             return Ok(Security {
                 tenants,
                 dialer: Dialer::plain().for_peer(),
+                may_start_encryption,
                 ..Security::default()
             });
         }
@@ -167,6 +188,7 @@ impl Security {
             client: Some(client),
             names: watch::Sender::new(config.allowed_names()),
             tenants,
+            may_start_encryption,
         })
     }
 
@@ -178,7 +200,8 @@ impl Security {
             status_acceptor.reload(config.status_allowed_cn())?;
         }
         self.names.send_replace(config.allowed_names());
-        self.tenants.set_obstacle(config.grant_obstacle());
+        self.tenants
+            .configure(config.describe(self.may_start_encryption), config.grant_obstacle());
         Ok(())
     }
 

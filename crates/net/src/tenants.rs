@@ -15,6 +15,7 @@ mod key_set;
 mod regions;
 pub(crate) mod revocation;
 mod rights;
+mod settings;
 #[cfg(test)]
 mod tests;
 
@@ -25,7 +26,7 @@ use std::sync::{Arc, OnceLock};
 
 use parking_lot::Mutex;
 use proto::ferrite_tenant::grant::Scope;
-use proto::ferrite_tenant::{Access, Certificate, Enforcement, Grant, KeyspacePolicy, Policy};
+use proto::ferrite_tenant::{Access, Certificate, Enforcement, Grant, KeyspacePolicy, Policy, Security};
 use proto::keyspacepb::KeyspaceState;
 use tokio::sync::watch;
 
@@ -35,6 +36,7 @@ pub use self::confirm::confirm_server;
 pub use self::key_set::{KeySet, keyspace_of, keyspace_ranges};
 pub use self::regions::{Owner, RegionMask};
 pub use self::rights::{Rights, tidb_etcd_prefix};
+use self::settings::Settings;
 use crate::revoked::Revoked;
 
 /// An empty file in the data directory, which a node creates before the first grant.
@@ -51,12 +53,15 @@ struct Shared {
     generation: AtomicU64,
     is_enforced: AtomicBool,
     is_pending: AtomicBool,
+    limits_roles: AtomicBool,
     limits_keyspaces: AtomicBool,
-    obstacle: Mutex<Option<&'static str>>,
+    settings: Mutex<Settings>,
     data_dir: OnceLock<PathBuf>,
     revoked: Revoked,
     /// Has the node's own certificate.
     acceptor: OnceLock<tls::Acceptor>,
+    /// The CAs of clients, as of the last [`Registry::trust_only`].
+    authorities: watch::Sender<Vec<String>>,
 }
 
 /// One version of the policy, prepared for lookups.
@@ -68,6 +73,8 @@ pub struct Rules {
     is_enforced: bool,
     /// The process has not received the policy yet.
     is_pending: bool,
+    /// Nothing shows yet that the cluster is open.
+    may_be_closed: bool,
     /// The keys of the keyspaces that are not enabled.
     closed: KeySet,
     /// The latest generations at which enforcement began, a keyspace was closed, and each name lost a right.
@@ -77,13 +84,15 @@ pub struct Rules {
 }
 
 impl Registry {
-    /// Returns a registry that serves no data to possible tenants until the first [`install`](Registry::install).
+    /// Returns a registry that serves no data to possible tenants until the first [`install`](Registry::install), and gives roles
+    /// as in a closed cluster.
     pub fn pending() -> Registry {
         let registry = Registry::default();
         registry.replace(|old| {
             Some(Rules {
                 generation: old.generation + 1,
                 is_pending: true,
+                may_be_closed: true,
                 ..Rules::default()
             })
         });
@@ -95,9 +104,36 @@ impl Registry {
         self.replace(|old| {
             (old.is_pending || policy.version > old.policy.version).then(|| {
                 self.0.revoked.extend(&policy.revocations);
-                old.followed_by(policy)
+                let mut new = old.followed_by(policy);
+                if self.is_closed_by(policy) {
+                    new.enforce_after(old);
+                }
+                new
             })
         });
+    }
+
+    /// Gives roles as `policy` does until the first [`install`](Registry::install). A PD member takes it from its log, because it
+    /// needs its peers to learn a newer one.
+    pub fn assume(&self, policy: &Policy) {
+        self.replace(|old| {
+            let assumed = Policy {
+                security: policy.security.clone(),
+                ..Policy::default()
+            };
+            old.is_pending.then(|| Rules {
+                is_pending: true,
+                ..old.followed_by(&assumed)
+            })
+        });
+        if self.is_closed_by(policy) {
+            self.assume_enforced();
+        }
+    }
+
+    /// Returns true if `policy` makes this node enforce grants. A cluster without TLS is open until its first grant.
+    pub fn is_closed_by(&self, policy: &Policy) -> bool {
+        policy.enforcement() == Enforcement::On || (policy.enforces_grants() && self.has_tls())
     }
 
     /// The revocations of all policies so far.
@@ -112,6 +148,17 @@ impl Registry {
     /// Returns the certificate of this node, or `None` without TLS. It looks for changed files.
     pub fn own_certificate(&self) -> Option<Certificate> {
         self.0.acceptor.get()?.credential().map(crate::revoked::certificate_of)
+    }
+
+    /// Closes the connections of every CA but these, because its key may have leaked.
+    pub fn trust_only(&self, authorities: Vec<String>) {
+        self.0.authorities.send_replace(authorities);
+    }
+
+    /// Completes when a later [`Registry::trust_only`] omits this CA.
+    pub(crate) async fn authority_removed(self, authority: String) {
+        let mut trusted = self.0.authorities.subscribe();
+        while trusted.changed().await.is_ok() && trusted.borrow().contains(&authority) {}
     }
 
     /// Enforces grants until a policy turns them off. A node calls this if its disk shows that it has enforced them before, so
@@ -135,10 +182,13 @@ impl Registry {
     /// Serves all callers without waiting for the policy, unless grants are enforced or were announced. A node calls this if it
     /// has run before, so that its disk would show either.
     pub fn assume_unchanged(&self) {
-        if self.0.data_dir.get().is_some_and(|dir| dir.join(ANNOUNCED_FILE).exists()) {
-            return;
-        }
-        self.replace(|old| (old.is_pending && !old.is_enforced).then(|| old.followed_by(&old.policy)));
+        let is_pending = self.0.data_dir.get().is_some_and(|dir| dir.join(ANNOUNCED_FILE).exists());
+        self.replace(|old| {
+            (old.is_pending && !old.is_enforced).then(|| Rules {
+                is_pending,
+                ..old.followed_by(&old.policy)
+            })
+        });
     }
 
     pub fn rules(&self) -> Arc<Rules> {
@@ -149,18 +199,27 @@ impl Registry {
         self.0.is_enforced.load(Ordering::Acquire)
     }
 
+    /// Returns true if an empty list of peers or admins names only this node and those that the policy has recorded.
+    pub(crate) fn limits_roles(&self) -> bool {
+        self.0.limits_roles.load(Ordering::Acquire)
+    }
+
+    /// Returns the names for which an empty list of peers or admins stands, if [roles are limited](Registry::limits_roles).
+    pub(crate) fn implied_roles(&self) -> Security {
+        let mut implied = self.rules().policy.security().clone();
+        implied
+            .peers
+            .extend(self.own_certificate().into_iter().flat_map(|own| own.names));
+        implied
+    }
+
+    fn has_tls(&self) -> bool {
+        self.0.acceptor.get().is_some()
+    }
+
     /// Returns true if any keyspace has a quota or is not enabled.
     pub fn limits_keyspaces(&self) -> bool {
         self.0.limits_keyspaces.load(Ordering::Acquire)
-    }
-
-    /// Why this node's configuration cannot tell tenants from administrators, if it cannot.
-    pub fn obstacle(&self) -> Option<&'static str> {
-        *self.0.obstacle.lock()
-    }
-
-    pub fn set_obstacle(&self, obstacle: Option<&'static str>) {
-        *self.0.obstacle.lock() = obstacle;
     }
 
     pub(crate) fn is_pending(&self) -> bool {
@@ -189,6 +248,7 @@ impl Registry {
             shared.generation.store(rules.generation, Ordering::Release);
             shared.is_enforced.store(rules.is_enforced, Ordering::Release);
             shared.is_pending.store(rules.is_pending, Ordering::Release);
+            shared.limits_roles.store(rules.limits_roles(), Ordering::Release);
             let limits_keyspaces = !rules.policy.keyspaces.is_empty();
             shared.limits_keyspaces.store(limits_keyspaces, Ordering::Release);
             true
@@ -203,6 +263,10 @@ impl Rules {
 
     pub fn is_enforced(&self) -> bool {
         self.is_enforced
+    }
+
+    pub(crate) fn limits_roles(&self) -> bool {
+        self.is_enforced || self.may_be_closed
     }
 
     /// Returns an error for clients if the range `[start, end)` has keys of a keyspace that is not enabled.
@@ -258,6 +322,13 @@ impl Rules {
         );
     }
 
+    fn enforce_after(&mut self, old: &Rules) {
+        self.is_enforced = true;
+        if !old.is_enforced {
+            self.enforced_at = self.generation;
+        }
+    }
+
     fn followed_by(&self, policy: &Policy) -> Rules {
         let generation = self.generation + 1;
         let is_enforced = match policy.enforcement() {
@@ -281,6 +352,7 @@ impl Rules {
             generation,
             is_enforced,
             is_pending: false,
+            may_be_closed: false,
             closed: closed().flat_map(|keyspace| keyspace_ranges(keyspace.id)).collect(),
             enforced_at: if is_enforced && !self.is_enforced {
                 generation

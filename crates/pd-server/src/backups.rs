@@ -121,7 +121,7 @@ impl BackupSchedules for ScheduleService {
         let agent = agent.unwrap_or_default();
         let id = agent.id;
         let backups = self.serve(cluster_id, Request::ChangeBackups(Kind::Claim(agent))).await?;
-        let assignments = assignments(&backups, |run| run.agent_id == id);
+        let assignments = assignments(&backups, &self.0.status().tenants, |run| run.agent_id == id);
         Ok(Response::new(Assignments { assignments }))
     }
 
@@ -130,7 +130,7 @@ impl BackupSchedules for ScheduleService {
         let report = report.unwrap_or_default();
         let id = report.run_id;
         let backups = self.serve(cluster_id, Request::ChangeBackups(Kind::Report(report))).await?;
-        let assignments = assignments(&backups, |run| run.id == id);
+        let assignments = assignments(&backups, &self.0.status().tenants, |run| run.id == id);
         Ok(Response::new(Assignments { assignments }))
     }
 }

@@ -11,6 +11,7 @@ pub mod gc_driver;
 pub mod health;
 pub mod http_api;
 pub mod jobs;
+pub mod keyspace_ids;
 pub mod leader_priority;
 mod migrate;
 pub mod offload;

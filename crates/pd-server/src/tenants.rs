@@ -1,12 +1,14 @@
 //! `ferrite_tenant.Tenants`: changes grants and quotas, and distributes them to the stores (RFC 18).
 
 mod lockout;
+mod survey;
 
 use std::error::Error;
 use std::io;
 use std::pin::pin;
 use std::time::Duration;
 
+use base::level::gates;
 use base::{Ts, runtime};
 use futures::future::{join_all, select_ok};
 use net::addr::strip_scheme;
@@ -23,6 +25,7 @@ use tls::Dialer;
 use tonic::{Request as Call, Response, Status};
 
 use crate::jobs::roles;
+use crate::keyspace_ids::KeyspaceIds;
 use crate::service::error::to_status;
 use crate::service::keyspace::keyspaces;
 use crate::service::{ask, check_cluster_id, check_is_leader};
@@ -32,6 +35,8 @@ const CONFIRM_TIMEOUT: Duration = Duration::from_secs(10);
 /// A node that has not confirmed by then is also asked through this many stores, because only the link to it may be broken.
 const RELAY_AFTER: Duration = Duration::from_secs(2);
 const RELAYS_MAX: usize = 3;
+/// A survey does without the nodes that take longer.
+const SURVEY_TIMEOUT: Duration = Duration::from_secs(4);
 const ERASE_INTERVAL: Duration = Duration::from_secs(2);
 
 struct TenantService {
@@ -103,10 +108,24 @@ pub async fn erase_removed(handle: Handle) {
     }
 }
 
-/// Creates a keyspace for an admin, if the cluster's role allows it.
-pub(crate) async fn create_keyspace(handle: &Handle, command: CreateKeyspace) -> Result<Reply, pd::Error> {
+/// Creates a keyspace for an admin, if the cluster's role allows it. Unless the command has an ID, `ids` chooses an empty one.
+pub(crate) async fn create_keyspace(
+    handle: &Handle,
+    ids: Option<&KeyspaceIds>,
+    command: CreateKeyspace,
+) -> Result<Reply, pd::Error> {
     roles(handle).await?.check_new_keyspace()?;
-    ask(handle, creation(handle, command).await?).await
+    let create = async |command| ask(handle, creation(handle, command).await?).await;
+    if let Some(ids) = ids.filter(|_| command.id == 0)
+        && let Some(id) = ids.take(handle).await?
+    {
+        let created = create(CreateKeyspace { id, ..command }).await;
+        if created.is_err() {
+            ids.give_back(id).await;
+        }
+        return created;
+    }
+    create(command).await
 }
 
 /// Returns the request that creates a keyspace now.
@@ -157,8 +176,14 @@ impl Tenants for TenantService {
             check_change(&self.handle, &kind).await.map_err(to_status)?;
         }
         let nodes = self.nodes().await?;
-        if starts_enforcement(&kind, self.handle.status().tenants.enforcement()) {
+        if let Kind::SetSecurity(set) = &mut kind {
+            set.roles = None;
+        }
+        let before = self.handle.status().tenants.clone();
+        let is_closed = before.enforces_grants() && caller.are_grants_enforced();
+        if !is_closed && starts_enforcement(&kind, before.enforcement(), &caller) {
             self.check_can_enforce(&nodes).await?;
+            self.keep_roles(&nodes, &caller).await?;
             // That takes long enough for a switchover, whose last recovery point would lack this change.
             if obeys_role {
                 check_change(&self.handle, &kind).await.map_err(to_status)?;
@@ -168,14 +193,9 @@ impl Tenants for TenantService {
             self.prepare_revocation(request, &caller, &nodes).await?;
         }
         apply(&self.handle, kind).await.map_err(to_status)?;
-        let policy = self.handle.status().tenants.clone();
-        let request = ConfirmRequest {
-            version: policy.version,
-            is_query: false,
-        };
-        let confirmed = join_all(nodes.iter().map(|node| self.confirm(node, request))).await;
+        let confirmed = self.confirm_policy(&nodes).await;
         let mut response = ChangeResponse {
-            enforcement: policy.enforcement,
+            enforcement: self.handle.status().tenants.enforcement,
             ..ChangeResponse::default()
         };
         for (node, outcome) in nodes.into_iter().zip(confirmed) {
@@ -188,16 +208,34 @@ impl Tenants for TenantService {
 
     async fn describe(&self, call: Call<DescribeRequest>) -> Result<Response<DescribeResponse>, Status> {
         self.check_cluster(call.get_ref().cluster_id)?;
-        let obstacle = Caller::of(&call).grant_obstacle().unwrap_or_default().to_owned();
+        let caller = Caller::of(&call);
+        let obstacle = caller.grant_obstacle().unwrap_or_default().to_owned();
         let has_state = call.get_ref().has_state;
         let request = match call.get_ref().events_after_ts.map(Ts) {
             Some(after) => TenantRequest::Events { after, has_state },
             None => TenantRequest::Describe,
         };
-        let described = read(&self.handle, request).await.map_err(to_status)?;
+        let mut described = read(&self.handle, request).await.map_err(to_status)?;
+        let requires_grants = caller.are_grants_enforced();
+        if let Some(policy) = &mut described.policy {
+            // A job needs what is in effect. That depends on TLS too, and during an upgrade on `server.require-grants`.
+            if policy.enforcement() == Enforcement::Unset && policy.enforces_grants() != requires_grants {
+                policy.security.get_or_insert_default().requires_grants = requires_grants;
+            }
+            if call.get_ref().surveys_nodes {
+                let nodes = self.nodes().await?;
+                let reports = self.query(&nodes, SURVEY_TIMEOUT).await;
+                let implied = if requires_grants {
+                    policy.security().clone()
+                } else {
+                    survey::roles_to_keep(&reports, &names_of(&caller))
+                };
+                described.survey = Some(survey::combine(&reports, &implied));
+            }
+        }
         Ok(Response::new(DescribeResponse {
             obstacle,
-            requires_grants: Caller::of(&call).are_grants_enforced(),
+            requires_grants,
             ..described
         }))
     }
@@ -236,20 +274,18 @@ impl TenantService {
     }
 
     async fn prepare_revocation(&self, request: &mut RevokeCertificates, caller: &Caller, nodes: &[Node]) -> Result<(), Status> {
-        let query = ConfirmRequest {
-            version: 0,
-            is_query: true,
-        };
-        let outcomes = nodes
-            .iter()
-            .zip(join_all(nodes.iter().map(|node| self.confirm(node, query))).await);
-        let running = Vec::from_iter(outcomes.filter_map(|(node, outcome)| Some((node.label.as_str(), outcome.ok()?))));
+        let reports = self.query(nodes, CONFIRM_TIMEOUT).await.into_iter();
+        let running = Vec::from_iter(reports.filter_map(|(label, response)| Some((label, response?))));
         lockout::prepare(request, caller.certificate().as_ref(), &running, runtime::wall()).map_err(Status::failed_precondition)
     }
 
     /// A node that cannot tell tenants from admins would lock both out, and one that is cut off would go on serving everybody.
     async fn check_can_enforce(&self, nodes: &[Node]) -> Result<(), Status> {
-        let outcomes = join_all(nodes.iter().map(|node| self.confirm(node, ConfirmRequest::default()))).await;
+        let request = ConfirmRequest {
+            records_roles: self.records_security(),
+            ..ConfirmRequest::default()
+        };
+        let outcomes = join_all(nodes.iter().map(|node| self.confirm(node, request))).await;
         for (node, outcome) in nodes.iter().zip(outcomes) {
             let obstacle = match outcome {
                 Ok(response) if response.obstacle.is_empty() => continue,
@@ -262,6 +298,59 @@ impl TenantService {
             )));
         }
         Ok(())
+    }
+
+    fn records_security(&self) -> bool {
+        self.handle.status().cluster_level.has(gates::SECURITY_RECORD)
+    }
+
+    /// Records the roles that empty lists give to the nodes and to the caller. That is a change of its own, so that their
+    /// connections have the new roles before they need them.
+    async fn keep_roles(&self, nodes: &[Node], caller: &Caller) -> Result<(), Status> {
+        if !self.records_security() || caller.certificate().is_none() {
+            return Ok(());
+        }
+        let reports = self.query(nodes, CONFIRM_TIMEOUT).await;
+        let silent = |label: &str| Status::failed_precondition(format!("{label} does not respond; start or remove it"));
+        if let Some((label, _)) = reports.iter().find(|(_, response)| response.is_none()) {
+            return Err(silent(label));
+        }
+        let (kept, policy) = (
+            survey::roles_to_keep(&reports, &names_of(caller)),
+            self.handle.status().tenants.clone(),
+        );
+        if (&kept.peers, &kept.admins) != (&policy.security().peers, &policy.security().admins) {
+            let set = SetSecurity {
+                roles: Some(kept),
+                ..SetSecurity::default()
+            };
+            apply(&self.handle, Kind::SetSecurity(set)).await.map_err(to_status)?;
+        }
+        // A node without the names would reject its peers, from which it may have to learn them.
+        let confirmed = self.confirm_policy(nodes).await;
+        let unconfirmed = nodes.iter().zip(confirmed).find(|(_, outcome)| outcome.is_err());
+        unconfirmed.map_or(Ok(()), |(node, _)| Err(silent(&node.label)))
+    }
+
+    async fn query<'a>(&self, nodes: &'a [Node], timeout: Duration) -> Vec<survey::Report<'a>> {
+        let query = ConfirmRequest {
+            is_query: true,
+            ..ConfirmRequest::default()
+        };
+        let ask = async |node: &'a Node| {
+            let response = runtime::timeout(timeout, self.confirm_by_any_path(&node.address, query)).await;
+            (node.label.as_str(), response.ok().and_then(Result::ok))
+        };
+        join_all(nodes.iter().map(ask)).await
+    }
+
+    /// Waits until each node has the current policy.
+    async fn confirm_policy(&self, nodes: &[Node]) -> Vec<Result<ConfirmResponse, Status>> {
+        let request = ConfirmRequest {
+            version: self.handle.status().tenants.version,
+            ..ConfirmRequest::default()
+        };
+        join_all(nodes.iter().map(|node| self.confirm(node, request))).await
     }
 
     async fn confirm(&self, node: &Node, request: ConfirmRequest) -> Result<ConfirmResponse, Status> {
@@ -322,8 +411,13 @@ fn is_refused(status: &Status) -> bool {
     causes.any(|cause| cause.downcast_ref().map(io::Error::kind) == Some(io::ErrorKind::ConnectionRefused))
 }
 
-fn starts_enforcement(change: &Kind, current: Enforcement) -> bool {
+fn names_of(caller: &Caller) -> Vec<String> {
+    caller.certificate().map(|certificate| certificate.names).unwrap_or_default()
+}
+
+fn starts_enforcement(change: &Kind, current: Enforcement, caller: &Caller) -> bool {
     match change {
+        Kind::SetSecurity(set) => set.requires_grants() && current == Enforcement::Unset && caller.certificate().is_some(),
         Kind::Grant(_) => current == Enforcement::Unset,
         Kind::Enforce(wanted) => *wanted == i32::from(Enforcement::On) && current != Enforcement::On,
         Kind::Adopt(Adoption { policy, .. }) => {

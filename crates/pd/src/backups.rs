@@ -29,6 +29,7 @@ use base::level::gates;
 use prost::Message;
 use proto::ferrite_agent::change::Kind;
 use proto::ferrite_agent::{Agent, Assignment, Backups, Catalog, Change, Outcome, Report, Run, TaskKind};
+use proto::ferrite_tenant::Policy;
 
 pub use self::edit::is_gated;
 pub(crate) use self::liveness::Liveness;
@@ -85,7 +86,7 @@ pub fn gc_life_time(backups: &Backups, life: Duration) -> Duration {
 }
 
 /// Returns the current runs that are `selected`.
-pub fn assignments(backups: &Backups, selected: impl Fn(&Run) -> bool) -> Vec<Assignment> {
+pub fn assignments(backups: &Backups, policy: &Policy, selected: impl Fn(&Run) -> bool) -> Vec<Assignment> {
     let mut found = Vec::new();
     for schedule in &backups.schedules {
         found.extend(schedule.runs().filter(|run| selected(run)).map(|run| {
@@ -102,6 +103,9 @@ pub fn assignments(backups: &Backups, selected: impl Fn(&Run) -> bool) -> Vec<As
                 log_verified_ts: schedule.log_verified_ts,
                 succession: schedule.succession.clone(),
                 rehearsal: schedule.rehearsal.clone(),
+                requires_key: policy.requires_encryption()
+                    && !schedule.spec().allows_unencrypted
+                    && !schedule.is_plain_by_default(),
             }
         }));
     }
@@ -110,6 +114,13 @@ pub fn assignments(backups: &Backups, selected: impl Fn(&Run) -> bool) -> Vec<As
 
 /// Removes from a change what the members of the previous release would apply differently. Fails if that is its purpose.
 pub(crate) fn restrict(change: &mut Kind, level: ClusterLevel) -> Result<(), Error> {
+    if let Kind::Edit(edit) = change
+        && edit::has_exemption(edit)
+    {
+        level
+            .require(gates::SECURITY_RECORD)
+            .map_err(|error| invalid(error.to_string()))?;
+    }
     let Err(error) = level.require(gates::FOLLOWING_SCHEDULES) else {
         return Ok(());
     };

@@ -172,6 +172,8 @@ pub struct Options {
     pub split_keys_if_new: SplitKeys,
     /// The level of a new cluster. All initial members must support it.
     pub level_if_new: ClusterLevel,
+    /// A new cluster requires grants, if its level can record that.
+    pub requires_grants_if_new: bool,
     /// How long a small region must be unchanged before it is merged. Zero disables merging.
     pub merge_after: Duration,
     pub timings: Timings,
@@ -266,6 +268,7 @@ impl<T> Machine<T> {
                 cluster_id: options.cluster_id_if_new,
                 max_peer_count: options.max_peer_count_if_new,
                 settings: options.settings_if_new,
+                requires_grants: options.requires_grants_if_new && options.level_if_new.has(base::level::gates::SECURITY_RECORD),
                 ..record::Init::default()
             },
             split_keys_if_new: options.split_keys_if_new,

@@ -116,6 +116,10 @@ pub enum TenantRequest {
     Removed,
     /// Lists the keyspaces whose grace period has ended.
     Erasable,
+    /// Finds the next ID for a keyspace that is at least `from`.
+    FreeId {
+        from: u32,
+    },
     /// A store's periodic report.
     Sync(SyncRequest),
 }
@@ -297,6 +301,8 @@ pub enum Reply {
         count: u32,
     },
     ClockMap(ClockMap),
+    /// `None` unless the stores have keyspaces.
+    FreeKeyspaceId(Option<u32>),
     /// `first..first + count`.
     Ids {
         first: u64,

@@ -176,6 +176,9 @@ impl State {
             if let Some(patch) = &init.settings {
                 self.patch_settings(patch)?;
             }
+            if init.requires_grants {
+                self.require_grants_from_the_start();
+            }
         }
         Ok(())
     }

@@ -14,6 +14,7 @@ pub mod page;
 pub mod revocation;
 mod rpc;
 mod schedules;
+mod security;
 
 pub use rpc::incoming;
 pub use rpc::stream::Framed;

@@ -46,6 +46,14 @@ impl Schedule {
     pub fn is_dormant(&self) -> bool {
         self.succession.as_ref().is_some_and(|succession| succession.is_dormant)
     }
+
+    /// Returns true if it has begun to write plain text, and the operator has not asked for that. It continues when the cluster
+    /// starts to encrypt, because its end would leave the data without backups.
+    pub fn is_plain_by_default(&self) -> bool {
+        let has_begun = self.backup_started_ms > 0 || !self.windows().is_empty() || self.succession.is_some();
+        let is_plain = self.place.as_ref().is_some_and(|place| place.key_fingerprint.is_empty());
+        has_begun && is_plain && !self.spec().is_standby && !self.spec().allows_unencrypted && !self.is_dormant()
+    }
 }
 
 fn join(directory: &str, name: &str) -> String {
@@ -53,6 +61,15 @@ fn join(directory: &str, name: &str) -> String {
 }
 
 impl Spec {
+    /// A standby of `source` without options.
+    pub fn standby_of(source: &str) -> Spec {
+        Spec {
+            place: source.to_owned(),
+            is_standby: true,
+            ..Spec::default()
+        }
+    }
+
     /// The most backups in a chain, which is a full backup and its increments.
     pub const CHAIN_LEN_LIMIT: u64 = 168;
     const CHAIN_LEN_DEFAULT: u64 = 7;

@@ -81,6 +81,7 @@ impl Servers {
             settings_if_new: None,
             split_keys_if_new: Default::default(),
             level_if_new: image.shape.level,
+            requires_grants_if_new: false,
             merge_after: Duration::ZERO,
             timings: TIMINGS,
         };

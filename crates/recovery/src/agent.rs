@@ -25,6 +25,11 @@ use crate::{failures, schedules, transfer};
 
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
+/// Why a schedule cannot use a destination without a key.
+pub const UNENCRYPTED: backup::Error = backup::Error::Unencrypted(
+    "give the destination an encryption-key-file in the agents' configuration, or give the schedule --allow-unencrypted",
+);
+
 /// Why a run has failed.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {

@@ -60,6 +60,8 @@ pub struct CreateOptions {
     pub keep_history: Option<Duration>,
     /// Succeeds even if the selected keys have no data.
     pub allow_empty: bool,
+    /// Writes plain text even if the cluster encrypts.
+    pub allow_unencrypted: bool,
     /// The backup starts a change log, so it reads the present even where a standby has an earlier recovery point.
     pub is_log_base: bool,
     /// Records a failure in PD. A follower and a schedule report their failures themselves.
@@ -118,6 +120,9 @@ pub(crate) async fn create_at<'a>(
     if directories.iter().any(|name| name == ownership::DIRECTORY) && Ownership::read(&directory).await?.term().is_some() {
         let location = options.to.to_string();
         return Err(Error::NotForOneBackup { location });
+    }
+    if !options.allow_unencrypted {
+        tenants::check_key(cluster, &options.to).await?;
     }
     let mut job = Job::plan(cluster, options, directory).await?;
     job.earlier = earlier;

@@ -46,6 +46,8 @@ pub struct FollowOptions {
     pub rate_limit: Option<u64>,
     /// When the cluster last became the primary of the log's schedule. The log continues from there, and not from an earlier end.
     pub handover: Option<Ts>,
+    /// Writes plain text even if the cluster encrypts.
+    pub allow_unencrypted: bool,
 }
 
 /// What the operator of a continuous backup should know. Times are on the source's clock.
@@ -116,6 +118,9 @@ impl Follower<'_> {
 
     /// Like [`Follower::run`]. With a `division`, it uses helpers when the load requires them.
     pub(crate) async fn run_with(&self, division: Option<&Division<'_>>) -> Result<Stopped> {
+        if !self.options.allow_unencrypted {
+            crate::tenants::check_key(self.cluster, &self.options.to).await?;
+        }
         let destination = Destination::new(self.cluster, &self.options.to, self.header().await?)?;
         let log_id = destination.inspect().await?;
         if log_id.is_none() {

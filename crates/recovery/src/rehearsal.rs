@@ -120,6 +120,10 @@ impl Rehearsal<'_> {
             }),
             selection: self.selection.clone(),
             allow_empty: true,
+            // It changes only its own node, and compares the result.
+            allow_disputed: true,
+            allow_partial: true,
+            allow_unmarked: true,
             // The backup itself excludes the directories of other primaries.
             ..RestoreOptions::new(point.backup.clone())
         };

@@ -78,6 +78,14 @@ pub struct RestoreOptions {
     pub skip_grants: bool,
     /// Installs grants even if a record that may have revoked them is unreadable.
     pub allow_stale_grants: bool,
+    /// Restores the data of a cluster that encrypts into one that does not.
+    pub allow_unencrypted: bool,
+    /// Proceeds even if the point may be that of a copy of its cluster.
+    pub allow_disputed: bool,
+    /// Proceeds even if the log has fewer of the selected keys than its backup.
+    pub allow_partial: bool,
+    /// Deletes data even if the backup cannot be protected from a prune.
+    pub allow_unmarked: bool,
 }
 
 impl RestoreOptions {
@@ -101,6 +109,10 @@ impl RestoreOptions {
             revive_expired: false,
             skip_grants: false,
             allow_stale_grants: false,
+            allow_unencrypted: false,
+            allow_disputed: false,
+            allow_partial: false,
+            allow_unmarked: false,
         }
     }
 }
@@ -136,7 +148,8 @@ pub async fn restore(
     let work = Box::pin(Work::select(cluster, options, report)).await?;
     let job = Job::new(work.record(None), options.from.to_string(), work.spans.clone());
     let (outcome, hold) = Lease::hold(cluster, job, async |lease| {
-        let run = Run {
+        let mut run = Run {
+            unmarked: None,
             cluster,
             options,
             work: &work,
@@ -150,9 +163,8 @@ pub async fn restore(
         let earlier = lease.predecessors().await?;
         let resumed_files = check_earlier(options, &work, &earlier)?;
         if let Err(error) = work.hold.take(runtime::wall()).await {
-            warn(&format!(
-                "make sure that nothing prunes the backup, which cannot be marked as in use: {error}"
-            ));
+            let reason = format!("a prune could delete the backup, which cannot be marked as in use ({error})");
+            run.unmarked = (!options.allow_unmarked).then_some(reason);
         }
         let outcome = tokio::select! {
             biased;
@@ -179,6 +191,8 @@ struct Run<'a> {
     lease: &'a Lease<'a>,
     /// Lets the current attempt write the closed range.
     token: Cell<Ts>,
+    /// Why the run must delete no data.
+    unmarked: Option<String>,
     report: Report<'a>,
 }
 
@@ -212,6 +226,11 @@ impl Run<'_> {
         let (plan, metadata, access) = plan::make(self.cluster, self.options, self.work, resumed_files).await?;
         if plan.regions_with_data > 0 && !self.options.replace {
             return Err(Error::NotEmpty(plan.target));
+        }
+        if let Some(reason) = self.unmarked.as_ref().filter(|_| plan.regions_with_data > 0) {
+            return Err(Error::Infeasible(format!(
+                "{reason}; allow writes to its directory, or stop its prunes and pass --allow unmarked"
+            )));
         }
         if let count @ 1.. = plan.replaced_etcd_keys
             && !self.options.replace

@@ -152,21 +152,18 @@ impl Link {
         self.edit(&schedule.name, edit::Kind::Remove(Done {})).await
     }
 
-    /// Creates the schedule of a standby, or resumes the one that an interrupted switchover or promotion has left paused. With
-    /// `may_overwrite`, its first copy may replace the cluster's own keys.
-    pub async fn start_standby(&self, name: &str, source: &str, may_overwrite: bool) -> Result<()> {
-        let spec = Spec {
-            place: source.to_owned(),
-            is_standby: true,
-            may_overwrite,
-            ..Spec::default()
-        };
+    /// Creates the schedule of a standby, or resumes the one that an interrupted switchover or promotion has left paused. That
+    /// one also gets the options of `spec`.
+    pub async fn start_standby(&self, name: &str, mut spec: Spec) -> Result<()> {
+        let has_options = spec != Spec::standby_of(&spec.place);
         match find(&self.list().await?.0, name) {
-            Ok(old) if old.spec().is_standby && old.spec().place == source => {
+            Ok(old) if old.spec().is_standby && old.spec().place == spec.place => {
                 if old.is_paused && !old.is_moved {
                     self.edit(name, edit::Kind::SetPaused(false)).await?;
                 }
-                if may_overwrite && !old.is_moved {
+                if has_options && !old.is_moved {
+                    spec.skips_grants |= old.spec().skips_grants;
+                    spec.allows_unencrypted |= old.spec().allows_unencrypted;
                     self.edit(name, edit::Kind::Replace(spec)).await?;
                     self.edit(name, edit::Kind::RunNow(Done {})).await?;
                 }

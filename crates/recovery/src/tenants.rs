@@ -8,7 +8,7 @@ use std::cell::Cell;
 use backup::log::clock;
 use backup::remote::Route;
 use backup::stored::is_removed;
-use backup::{Error, Result, policy, span};
+use backup::{Error, Location, Result, policy, span};
 use base::Ts;
 use bytes::Bytes;
 use proto::ferrite_backup::backup_store_client::BackupStoreClient;
@@ -16,7 +16,7 @@ use proto::ferrite_backup::restore_pd_client::RestorePdClient;
 use proto::ferrite_backup::{Family, LogTenants, Manifest, RestoreKeyspaceRequest, Span};
 use proto::ferrite_tenant::change::Kind;
 use proto::ferrite_tenant::tenants_client::TenantsClient;
-use proto::ferrite_tenant::{Change, ChangeRequest, ChangeResponse, DescribeRequest, DescribeResponse, Edit, Policy};
+use proto::ferrite_tenant::{Change, ChangeRequest, ChangeResponse, DescribeRequest, DescribeResponse, Edit, Policy, Survey};
 use proto::keyspacepb::KeyspaceMeta;
 
 pub use self::enact::enact;
@@ -97,6 +97,9 @@ impl Tenants {
 
     /// Returns why a job that fills `spans` must not make this cluster enforce grants.
     pub async fn reason_to_stay_open(&self, cluster: &Connections, spans: &[Span]) -> Result<Option<String>> {
+        if self.policy.enforces_grants() {
+            return Ok(None);
+        }
         if !self.obstacle.is_empty() {
             return Ok(Some(self.obstacle.clone()));
         }
@@ -114,12 +117,44 @@ impl Tenants {
     }
 }
 
-/// The warning for keys that had grants, and are copied into a cluster that enforces none.
-pub fn open_warning(reason: &str) -> String {
+/// Describes keys that had grants, and are copied into a cluster that enforces none.
+pub fn exposure(reason: &str) -> String {
     format!(
-        "the source enforces grants, but this cluster will not, because {reason}; every client can read and change these keys, \
-         see docs/operate/tenants.md"
+        "the source enforces grants, but this cluster cannot, because {reason}; every client could read and change these keys"
     )
+}
+
+/// Fails if the cluster encrypts, and a backup or a log at `to` would not.
+pub(crate) async fn check_key(cluster: &Connections, to: &Location) -> Result<()> {
+    if to.key().is_none() && Tenants::read(cluster).await?.policy.requires_encryption() {
+        return Err(Error::Unencrypted(
+            "pass a key with --encryption-key-file, or --allow-unencrypted",
+        ));
+    }
+    Ok(())
+}
+
+/// Returns a node that may write plain text. A node that does not respond counts, unless the cluster requires encryption.
+pub(crate) async fn find_plain_node(cluster: &Connections) -> Result<Option<String>> {
+    let request = DescribeRequest {
+        cluster_id: cluster.id(),
+        surveys_nodes: true,
+        ..DescribeRequest::default()
+    };
+    let DescribeResponse { policy, survey, .. } = describe(cluster, request).await?;
+    let Some(Survey {
+        plain_nodes,
+        silent_nodes,
+        ..
+    }) = survey
+    else {
+        return Ok(Some("PD's leader, which runs the previous release,".to_owned()));
+    };
+    let is_required = policy.unwrap_or_default().requires_encryption();
+    Ok(plain_nodes
+        .into_iter()
+        .chain(silent_nodes.into_iter().filter(|_| !is_required))
+        .next())
 }
 
 /// Applies a change, and returns the running nodes that have not confirmed it.
@@ -179,10 +214,16 @@ pub(crate) fn removed(keyspace: &KeyspaceMeta) -> Error {
 /// Returns true if the cluster has live keys that are not in `spans`.
 pub async fn has_data_outside(cluster: &Connections, spans: &[Span]) -> Result<bool> {
     let everything = [Family::Txn, Family::RawDefault].map(|family| span::new_span(family, Bytes::new(), Bytes::new()));
-    let (others, is_found) = (
-        Vec::from_iter(everything.iter().flat_map(|all| span::outside(all, spans))),
-        Cell::new(false),
-    );
+    has_data(
+        cluster,
+        &Vec::from_iter(everything.iter().flat_map(|all| span::outside(all, spans))),
+    )
+    .await
+}
+
+/// Returns true if the cluster has live keys in `spans`.
+pub async fn has_data(cluster: &Connections, spans: &[Span]) -> Result<bool> {
+    let is_found = Cell::new(false);
     let visit = async |route: &Route| {
         let probe = async |channel| BackupStoreClient::new(channel).probe(cluster.region_span(route)).await;
         if !is_found.get() && cluster.call_store(route.leader.store_id, probe).await?.has_data {
@@ -190,6 +231,6 @@ pub async fn has_data_outside(cluster: &Connections, spans: &[Span]) -> Result<b
         }
         Ok::<(), Error>(())
     };
-    cluster.visit_regions(&others, PROBES_AT_ONCE, visit).await?;
+    cluster.visit_regions(spans, PROBES_AT_ONCE, visit).await?;
     Ok(is_found.get())
 }

@@ -182,7 +182,7 @@ pub fn cluster(stores: u64, replicas: u64, regions: &[Region]) -> State {
         cluster_id: crate::store::CLUSTER.0,
         created_at_seconds: WALL_BEGIN_MS / 1000,
         max_peer_count: replicas as u32,
-        settings: None,
+        ..record::Init::default()
     };
     let bootstrap = record::Bootstrap {
         store: store(1),

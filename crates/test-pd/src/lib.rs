@@ -92,6 +92,7 @@ pub fn open_alone(dir: &Path, url: String) -> Pd {
         settings_if_new: None,
         split_keys_if_new: Default::default(),
         level_if_new: base::ClusterLevel::NEWEST,
+        requires_grants_if_new: false,
         merge_after: std::time::Duration::ZERO,
         timings: base::Timings::DEFAULT,
     };

@@ -11,7 +11,8 @@ use std::time::Duration;
 
 use base::{WallTime, durable};
 use rcgen::{
-    BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair, KeyUsagePurpose, SanType, date_time_ymd,
+    BasicConstraints, CertificateParams, CertifiedIssuer, DnType, ExtendedKeyUsagePurpose, IsCa, KeyPair, KeyUsagePurpose,
+    SanType, date_time_ymd,
 };
 use rustls::pki_types::CertificateDer;
 
@@ -125,17 +126,14 @@ impl Authority {
 
     /// Like [`Authority::issue_for`], with this [time of issue](crate::Credential::issued_at).
     pub fn issue_at(&self, name: &str, hosts: &[String], valid: Duration, at: WallTime) -> Result<Issued, rcgen::Error> {
-        let mut params = CertificateParams::new(hosts)?;
-        let mut random = [0; 8];
-        crate::provider()
-            .secure_random
-            .fill(&mut random)
-            .expect("the system has random bytes");
-        params.serial_number = Some([DATED_SERIAL, &at.0.to_be_bytes(), &random].concat().into());
-        params.distinguished_name.push(DnType::CommonName, name);
-        let now = Duration::from_secs(WallTime::now().seconds());
-        params.not_after = date_time_ymd(1970, 1, 1) + now + valid;
-        Ok(self.sign(params))
+        Ok(self.sign(dated(CertificateParams::new(hosts)?, name, valid, at)))
+    }
+
+    /// Like [`Authority::issue_at`], for a client. Nobody accepts the certificate from a server.
+    pub fn issue_for_client(&self, name: &str, valid: Duration, at: WallTime) -> Issued {
+        let mut params = dated(CertificateParams::default(), name, valid, at);
+        params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
+        self.sign_as_is(params)
     }
 
     /// Signs a certificate, after adding `localhost` and the loopback address to its hosts.
@@ -143,6 +141,10 @@ impl Authority {
         let local = "localhost".try_into().expect("ASCII");
         params.subject_alt_names.push(SanType::DnsName(local));
         params.subject_alt_names.push(SanType::IpAddress(Ipv4Addr::LOCALHOST.into()));
+        self.sign_as_is(params)
+    }
+
+    fn sign_as_is(&self, mut params: CertificateParams) -> Issued {
         // Python's TLS client requires this extension.
         params.use_authority_key_identifier_extension = true;
         let key = new_key();
@@ -151,6 +153,20 @@ impl Authority {
             key: key.serialize_pem(),
         }
     }
+}
+
+/// Adds the common name, a serial number with the time of issue, and the expiry.
+fn dated(mut params: CertificateParams, name: &str, valid: Duration, at: WallTime) -> CertificateParams {
+    let mut random = [0; 8];
+    crate::provider()
+        .secure_random
+        .fill(&mut random)
+        .expect("the system has random bytes");
+    params.serial_number = Some([DATED_SERIAL, &at.0.to_be_bytes(), &random].concat().into());
+    params.distinguished_name.push(DnType::CommonName, name);
+    let now = Duration::from_secs(WallTime::now().seconds());
+    params.not_after = date_time_ymd(1970, 1, 1) + now + valid;
+    params
 }
 
 fn params_for(name: &str) -> CertificateParams {

@@ -17,12 +17,13 @@ import (
 
 const denied = "permission denied"
 
-// startTenants starts a cluster with TLS, whose certificates a, b and reader have no grants yet.
+// startTenants starts a cluster with TLS, which is open until its first grant to a, b or reader.
 func startTenants(t *testing.T, version string) *cluster {
 	dir := t.TempDir()
 	require.NoError(t, ferrite("ctl", "certificates", "--dir", dir, "db", "ops", "a", "b", "reader").Run())
 	settings := filepath.Join(dir, "ferrite.toml")
-	require.NoError(t, os.WriteFile(settings, b("[security]\npeer-allowed-cn = ['db']\nadmin-allowed-cn = ['ops']\n"), 0o600))
+	text := "[security]\nopen-access = true\npeer-allowed-cn = ['db']\nadmin-allowed-cn = ['ops']\n"
+	require.NoError(t, os.WriteFile(settings, b(text), 0o600))
 	c := &cluster{t: t, dir: t.TempDir(), certificates: dir}
 	return c.start(1, append(c.tlsFlags("db"), "--config", settings, "--api-version", version)...)
 }

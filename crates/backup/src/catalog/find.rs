@@ -53,6 +53,10 @@ pub struct Point {
     pub warnings: Vec<String>,
     /// Why the point leaves out later changes of some selected keys, although the log has them.
     pub outdated: Option<String>,
+    /// Why it may be the state of a copy of the cluster.
+    pub dispute: Option<String>,
+    /// Why it has fewer of the selected keys than its backup.
+    pub omission: Option<String>,
 }
 
 /// The log that continues the backup of a [`Point`].
@@ -126,8 +130,7 @@ pub async fn find(from: &Location, query: &Query<'_>) -> Result<Point> {
         // An error must not advise another broken backup.
         catalogs[index].check_files_exist(&|_| {}).await;
     };
-    choice.warnings.extend(series.dispute(&choice));
-    choice.warnings.extend(series.omitted_keys(&choice, selection));
+    let (dispute, omission) = (series.dispute(&choice), series.omitted_keys(&choice, selection));
     if is_one_backup && target == Target::Latest {
         choice.warnings.extend(newer_neighbor(&series, choice.ts).await);
     }
@@ -149,6 +152,8 @@ pub async fn find(from: &Location, query: &Query<'_>) -> Result<Point> {
         keys: series.keys,
         warnings: choice.warnings,
         outdated: choice.outdated,
+        dispute,
+        omission,
     };
     if choice.replays_log {
         let Catalog { backups, log, .. } = catalogs.swap_remove(index);

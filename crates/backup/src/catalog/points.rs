@@ -210,22 +210,21 @@ impl<'a> Series<'a> {
         Ok(choice)
     }
 
-    /// Returns a warning if `choice` may be the state of a copy of the cluster.
+    /// Returns the reason if `choice` may be the state of a copy of the cluster.
     pub fn dispute(&self, choice: &Choice) -> Option<String> {
         (self.catalog.ownership.is_disputed() || self.rival(choice).is_some()).then(|| {
             let location = self.catalog.location();
-            format!("two copies of the cluster have used {location}, so check the data; see `ferrite ctl backup claim --help`")
+            format!("two copies of the cluster have used {location}, so this may be the data of the other one")
         })
     }
 
-    /// Returns a warning if the backup of `choice` has selected keys outside the range of the log.
+    /// Returns the reason if the backup of `choice` has selected keys outside the range of the log.
     pub fn omitted_keys(&self, choice: &Choice, selection: &Selection) -> Option<String> {
         let header = choice.backup.header.as_ref()?;
         let saved = selection.overlap(self.api, &header.spans, &header.keyspaces).ok()?;
         let (keys, location) = (Coverage::of(self.api, &self.keys), &choice.backup.location);
-        (Coverage::of(self.api, &saved) != keys).then(|| {
-            format!("the log limits this restore to {keys}, but {location} has more; restore that without --to-time to get them")
-        })
+        (Coverage::of(self.api, &saved) != keys)
+            .then(|| format!("the log limits this restore to {keys}, but {location} has more"))
     }
 
     /// Explains what can be restored instead of `ts`.

@@ -163,7 +163,7 @@ async fn a_newer_backup_does_not_widen_the_range_of_a_log() {
         .await
         .unwrap();
     assert_eq!((point.ts, point.keys), (ts(4), spans));
-    assert!(point.warnings[0].contains("whole has more"), "{:?}", point.warnings);
+    assert!(point.omission.unwrap().contains("whole has more"));
 }
 
 #[tokio::test]

@@ -114,6 +114,13 @@ impl BackupService {
     /// Returns the key with which to encrypt the tables.
     async fn check_request(&self, request: &BackupRequest) -> Served<Option<EncryptionKey>> {
         let key = check_mode(request.is_raw_kv, request.cipher_info.as_ref())?;
+        if key.is_none() && (self.parts.requires_encryption)() {
+            return Err(Error::Unencrypted(
+                "give the backup a key, as with ENCRYPTION_METHOD or --crypter.method, or run `ferrite ctl security encryption off \
+                 --yes`",
+            )
+            .into());
+        }
         let directory = self
             .open(&self.slot().await?, request.storage_backend.clone(), LOCK_FILE)
             .await?;

@@ -17,10 +17,11 @@ use crate::checksum;
 impl BackupService {
     pub(super) async fn has_data(&self, target: RegionSpan) -> Served<bool> {
         let (slot, api) = (self.slot().await?, self.parts.api);
-        let expiring_at = Ts(target.expiring_at_ts);
+        let (expiring_at, counts_history) = (Ts(target.expiring_at_ts), target.counts_history);
         let (call, span, snapshot) = self.snapshot(target).await?;
         let now = self.parts.txn.expiry_time(call.now);
         slot.run(move || match raw_cf(span.family()) {
+            _ if counts_history => Ok(!is_unused(&*snapshot, &span).map_err(read_error)?),
             Some(_) if expiring_at.is_some() => Ok(false),
             Some(_) => has_data(&*snapshot, &span, api, call.wall),
             None if expiring_at.is_some() => has_expiries(&*snapshot, &span, expiring_at).map_err(read_error),

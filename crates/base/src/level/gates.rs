@@ -58,3 +58,9 @@ pub const FOLLOWING_SCHEDULES: Gate = Gate {
     level: ClusterLevel(7),
     feature: "a schedule that is rehearsed, overwrites a cluster or follows the primary",
 };
+
+/// PD records whether the cluster requires grants and whether it encrypts, and schedules can be exempt from both.
+pub const SECURITY_RECORD: Gate = Gate {
+    level: ClusterLevel(7),
+    feature: "a choice about the cluster's grants or encryption",
+};

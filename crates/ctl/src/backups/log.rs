@@ -35,6 +35,9 @@ pub struct FollowArgs {
     pub(super) keys: SelectionArgs,
     #[command(flatten)]
     key: KeyArgs,
+    /// Write plain text although the cluster encrypts its data.
+    #[arg(long)]
+    allow_unencrypted: bool,
     /// Follow only the raw data [default: raw and transactional data].
     #[arg(long, conflicts_with = "txn")]
     raw: bool,
@@ -67,6 +70,7 @@ pub async fn follow(global: &Args, out: &mut Output<impl Write>, args: &FollowAr
         keep_history,
         rate_limit: args.rate_limit,
         handover: None,
+        allow_unencrypted: args.allow_unencrypted,
     };
     let cluster = crate::connect_for_job(global).await?;
     let follower = Follower {

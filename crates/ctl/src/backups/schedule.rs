@@ -123,6 +123,9 @@ struct Options {
     /// The time between two rehearsals of a sample of the backups [default: 7d].
     #[arg(long, value_name = "SPAN|never", value_parser = parse_rehearse_every_ms)]
     rehearse_every: Option<u64>,
+    /// Use a destination without a key although the cluster encrypts its data.
+    #[arg(long)]
+    allow_unencrypted: bool,
 }
 
 pub async fn run(global: &Args, out: &mut Output<impl Write>, args: &ScheduleArgs) -> Result<bool> {
@@ -139,7 +142,7 @@ pub async fn run(global: &Args, out: &mut Output<impl Write>, args: &ScheduleArg
             let summary = |schedule: &Schedule| Summary::of(schedule, &backups.agents, &jobs, &clock, now_ms);
             show::schedules(out, &backups, keyspace, now_ms, summary)?;
         }
-        Action::Create(args) => create(&link, args, keyspace).await?,
+        Action::Create(args) => create(global, &link, &backups, args, keyspace).await?,
         Action::Set { name, options, yes } => set(&link, find(name)?, options, *yes).await?,
         Action::Run { name, wait } => {
             let is_standby = find(name)?.spec().is_standby;
@@ -182,8 +185,9 @@ pub async fn run(global: &Args, out: &mut Output<impl Write>, args: &ScheduleArg
     Ok(true)
 }
 
-/// Creates the schedule that keeps this cluster a standby of `source`.
-pub async fn create_standby(global: &Args, name: &str, source: &str, may_overwrite: bool) -> Result<()> {
+/// Creates the schedule that keeps this cluster a standby.
+pub async fn create_standby(global: &Args, name: &str, spec: Spec) -> Result<()> {
+    let source = &spec.place;
     ensure!(
         global.keyspace.is_none(),
         "agents keep only a whole cluster a standby; omit --keyspace, or use `ferrite ctl standby follow`"
@@ -195,7 +199,7 @@ pub async fn create_standby(global: &Args, name: &str, source: &str, may_overwri
     // This corrects a mistyped source.
     if let Ok(old) = find(&backups, name, None)
         && old.spec().is_standby
-        && old.spec().place != source
+        && old.spec().place != *source
     {
         ensure!(
             !is_standby(&link).await?,
@@ -205,7 +209,7 @@ pub async fn create_standby(global: &Args, name: &str, source: &str, may_overwri
         );
         link.remove(old).await?;
     }
-    link.start_standby(name, source, may_overwrite).await?;
+    link.start_standby(name, spec).await?;
     warn_of_problems(&link, name).await
 }
 
@@ -222,7 +226,7 @@ fn find<'a>(backups: &'a Backups, name: &str, keyspace: Option<u32>) -> Result<&
     Ok(schedule)
 }
 
-async fn create(link: &Link, args: &CreateArgs, keyspace_id: Option<u32>) -> Result<()> {
+async fn create(global: &Args, link: &Link, backups: &Backups, args: &CreateArgs, keyspace_id: Option<u32>) -> Result<()> {
     let place = args
         .to
         .as_ref()
@@ -238,6 +242,18 @@ async fn create(link: &Link, args: &CreateArgs, keyspace_id: Option<u32>) -> Res
         is_continuous: args.continuous,
         ..Spec::default()
     });
+    // A destination that no agent has yet is checked by each run.
+    let mut places = backups.agents.iter().flat_map(|agent| &agent.places);
+    if !spec.is_standby
+        && !spec.allows_unencrypted
+        && places.any(|it| it.name == *place && !it.is_source && it.key_fingerprint.is_empty())
+    {
+        let policy = crate::tenants::Link::connect(global).await?.describe().await?.policy;
+        ensure!(
+            !policy.unwrap_or_default().requires_encryption(),
+            recovery::agent::UNENCRYPTED
+        );
+    }
     warn_of_short_retention(&spec);
     link.edit(&args.name, Kind::Create(spec)).await?;
     warn_of_problems(link, &args.name).await
@@ -280,6 +296,7 @@ impl Options {
             keep_ms: self.keep.unwrap_or(spec.keep_ms),
             rate_limit: self.rate_limit.or(spec.rate_limit),
             rehearse_every_ms: self.rehearse_every.or(spec.rehearse_every_ms),
+            allows_unencrypted: self.allow_unencrypted || spec.allows_unencrypted,
             ..spec
         }
     }

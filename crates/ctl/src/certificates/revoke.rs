@@ -26,7 +26,8 @@ Examples:
 
 For a tenant, use `ferrite ctl tenant replace`. See docs/operate/leaked-certificate.md.";
 
-/// Lock out certificates permanently, and close their connections. Exit code 1 if a node has not confirmed it.
+/// Lock out certificates permanently, and close their connections. Exit code 1 if a node has not confirmed it, or if
+/// another cluster is the primary.
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub struct RevokeArgs {
@@ -42,9 +43,13 @@ pub struct RevokeArgs {
     /// Also lock out a running node. The cluster loses that node, as if it had failed.
     #[arg(long)]
     force: bool,
+    /// Accept a --name that has no grant, role or certificate here, and has not connected since the nodes started.
+    #[arg(long, requires = "name")]
+    allow_unknown: bool,
 }
 
-pub async fn run(args: &Args, out: &mut Output<impl Write>, revoke: &RevokeArgs) -> Result<bool> {
+/// `dir` has the certificates that the operator has issued.
+pub async fn run(args: &Args, out: &mut Output<impl Write>, revoke: &RevokeArgs, dir: &Path) -> Result<bool> {
     let tls = crate::options(args)
         .tls
         .context("certificates require TLS; pass --profile admin.profile")?;
@@ -65,6 +70,12 @@ pub async fn run(args: &Args, out: &mut Output<impl Write>, revoke: &RevokeArgs)
         }
         (None, None) => {
             ensure!(!name.is_empty(), "--name is empty; pass the common name of the certificates");
+            ensure!(
+                revoke.allow_unknown || is_known(args, name, dir).await?,
+                "nothing was revoked: {name:?} has no grant, role or certificate in {}, and has not connected since the nodes \
+                 started; check the name, or pass --allow-unknown",
+                dir.display()
+            );
             Revocation::of_name(name, WallTime::now().0 + 1)
         }
     };
@@ -74,7 +85,23 @@ pub async fn run(args: &Args, out: &mut Output<impl Write>, revoke: &RevokeArgs)
     Ok(is_confirmed)
 }
 
-/// Returns false, after a warning, if a node has not confirmed the revocation.
+async fn is_known(args: &Args, name: &str, dir: &Path) -> Result<bool> {
+    let beside_profile = args.profile.as_ref().map(client::Profile::load).transpose()?;
+    let beside_profile = beside_profile.map(|profile| profile.path.with_file_name("certificates"));
+    let mut dirs = beside_profile.iter().map(PathBuf::as_path).chain([dir]);
+    if dirs.any(|dir| dir.join(format!("{name}.pem")).exists()) {
+        return Ok(true);
+    }
+    let (policy, survey) = Link::connect(args).await?.survey().await?;
+    let granted = policy.grants.iter().map(|grant| &grant.name);
+    let mut names = granted
+        .chain(policy.revocations.iter().map(|entry| &entry.name))
+        .chain(&survey.role_names)
+        .chain(&survey.client_names);
+    Ok(names.any(|known| known == name))
+}
+
+/// Returns false, after a warning, if a node or the primary may lack the revocation.
 pub async fn apply(args: &Args, cluster: &Connections, revocation: Revocation, force: bool) -> Result<bool> {
     // A repetition by name alone would also revoke a certificate that was handed out in the meantime.
     let check = match revocation.serial.as_str() {
@@ -93,8 +120,7 @@ pub async fn apply(args: &Args, cluster: &Connections, revocation: Revocation, f
             unconfirmed.join(", ")
         );
     }
-    crate::role::warn_unless_primary(args).await;
-    Ok(unconfirmed.is_empty())
+    Ok(crate::role::has_reached_primary(args).await && unconfirmed.is_empty())
 }
 
 pub async fn list(args: &Args, out: &mut Output<impl Write>) -> Result<bool> {

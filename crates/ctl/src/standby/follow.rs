@@ -24,9 +24,16 @@ use crate::transfer::{SourceArgs, comparison_fields, print_notices};
 /// machine.
 #[derive(Debug, clap::Args)]
 pub struct FollowArgs {
-    /// Do not copy the source's grants and quotas.
+    /// Do not copy the source's grants and quotas. In an open cluster, every client can then use the keys.
     #[arg(long)]
     skip_grants: bool,
+    /// Start although the source encrypts its data, and this cluster does not.
+    #[arg(long)]
+    allow_unencrypted: bool,
+    /// Follow without the admin role, or into TiKV. The standby may then lose other clients' writes, and gets no grants or revoked
+    /// certificates.
+    #[arg(long)]
+    allow_unprotected: bool,
     /// With --raw, copy the keys without their TTLs.
     #[arg(long, requires = "raw", conflicts_with = "txn")]
     skip_ttls: bool,
@@ -76,6 +83,8 @@ impl FollowArgs {
             skip_grants: self.skip_grants,
             overwrite: self.yes,
             allow_empty: self.allow_empty,
+            allow_unencrypted: self.allow_unencrypted,
+            allow_unprotected: self.allow_unprotected,
         };
         follow(&source, &crate::site(global), &options, out).await
     }

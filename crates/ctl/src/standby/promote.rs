@@ -2,7 +2,7 @@
 
 use std::io::Write;
 
-use anyhow::{Result, bail, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use backup::Coverage;
 use recovery::standby::{Promotion, unlisted};
 use recovery::transfer::Error;
@@ -30,6 +30,9 @@ pub struct PromoteArgs {
     /// Promote although the source still responds. Both clusters then accept writes.
     #[arg(long)]
     force: bool,
+    /// Promote a standby of TiKV that was not compared with its source, and may lack some changes.
+    #[arg(long)]
+    allow_uncompared: bool,
 }
 
 impl PromoteArgs {
@@ -61,6 +64,9 @@ pub async fn run(global: &Args, out: &mut Output<impl Write>, args: &PromoteArgs
     }
     let mut rows = Vec::new();
     if args.yes {
+        if !args.allow_uncompared {
+            Box::pin(promotion.check_compared()).await.context("nothing was promoted")?;
+        }
         for (standby, count) in promotion.run().await? {
             rows.push([standby_fields(&standby), vec![("undone_keys", count.into())]].concat());
         }

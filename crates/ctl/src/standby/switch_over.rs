@@ -34,6 +34,7 @@ pub async fn run(global: &Args, out: &mut Output<impl Write>, args: &SwitchOverA
         source: &args.source.site(global, None)?,
         target: &crate::site(global),
         ids: &args.ids,
+        allow_partial: !args.ids.is_empty(),
         wait: args.wait.0,
         notify: &print_notices(),
     };

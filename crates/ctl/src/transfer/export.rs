@@ -83,7 +83,7 @@ pub async fn run(global: &crate::Args, out: &mut Output<impl Write>, args: &Expo
             print(notice);
         }
     };
-    let (totals, ts) = match args.from_store {
+    let ((totals, is_complete), ts) = match args.from_store {
         Some(store) => {
             let keeps_ttl = args.selection.ttl() != Some(TtlPolicy::Drop);
             let write = async |records: &[Record]| write(records).await.map_err(failed);
@@ -91,7 +91,7 @@ pub async fn run(global: &crate::Args, out: &mut Output<impl Write>, args: &Expo
         }
         None => match export(&cluster, &range, args.selection.ttl(), args.stale, &notify, write).await {
             Err(Error::Output(error)) => return Err(failed(error)),
-            exported => exported?,
+            exported => exported.map(|(totals, ts)| ((totals, true), ts))?,
         },
     };
     destination.write(header).await.map_err(failed)?;
@@ -107,7 +107,7 @@ pub async fn run(global: &crate::Args, out: &mut Output<impl Write>, args: &Expo
     } else {
         out.card(summary)?
     }
-    Ok(true)
+    Ok(is_complete)
 }
 
 /// Writes on another thread, so that a slow pipe does not block the renewal of the safe point.

@@ -76,6 +76,7 @@ pub async fn run(global: &crate::Args, out: &mut Output<impl Write>, args: &Migr
             skip_grants: args.skip_grants,
             overwrite,
             allow_empty,
+            ..FollowOptions::default()
         };
         let followed = Box::pin(follow::follow(&source, &target, &options, out)).await;
         return followed.map_err(|error| args.selection.explain(error));

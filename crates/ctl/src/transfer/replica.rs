@@ -14,14 +14,15 @@ use recovery::unsafe_recovery::{dial, report};
 /// The mode and the keyspace that precede a key on API V2.
 const PREFIX_BYTES: usize = 4;
 
-/// Passes what `store` has applied in `range` to `write`, in key order. Warns of the writes that may be missing.
+/// Passes what `store` has applied in `range` to `write`, in key order. Also returns false, after a warning, if writes may be
+/// missing.
 pub(super) async fn copy(
     cluster: &Dataset,
     store: u64,
     range: KeyRange,
     keeps_ttl: bool,
     mut write: impl AsyncFnMut(&[Record]) -> anyhow::Result<()>,
-) -> anyhow::Result<Totals> {
+) -> anyhow::Result<(Totals, bool)> {
     let pd = cluster.pd();
     let found = pd.stores(true).await?.into_iter().find(|known| known.id == store);
     let store = found.with_context(|| format!("store {store} does not exist"))?;
@@ -41,6 +42,7 @@ pub(super) async fn copy(
     replicas.sort_by(|a, b| a.region.start_key.cmp(&b.region.start_key));
     let now = cluster.expiry_clock().await?.time_of(pd.timestamp().await?).seconds();
     let (mut link, mut totals) = (dial(pd, &store)?.max_decoding_message_size(usize::MAX), Totals::default());
+    let mut is_complete = true;
     for facts in replicas {
         let (id, mut locks, mut next) = (facts.id(), 0, Some(start.clone()));
         while let Some(start) = next {
@@ -75,10 +77,11 @@ pub(super) async fn copy(
         }
         let unapplied = facts.log.last.index.saturating_sub(facts.applied.index + facts.idle_entries);
         if locks + unapplied > 0 {
+            is_complete = false;
             eprintln!("warning: region {id}: the export lacks the writes of {locks} locks and {unapplied} unapplied log entries");
         }
     }
-    Ok(totals)
+    Ok((totals, is_complete))
 }
 
 /// Converts a range to region keys. An unbounded one ends with its keyspace.

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use base::ClusterLevel;
+use base::level::gates;
 use pd::etcd::ORDINARY_BYTES_MAX;
 
 use super::Condition::{self, *};
@@ -49,6 +50,7 @@ pub fn findings(cluster: &Cluster) -> Vec<Finding> {
         check_clocks,
         check_certificates,
         check_encryption,
+        check_security,
     ] {
         check(cluster, &mut found);
     }
@@ -340,10 +342,30 @@ fn check_level(cluster: &Cluster, found: &mut Vec<Finding>) {
     }
 }
 
-/// Each node decides for itself, so one that joins without a master key would expose its replicas unnoticed.
+/// Returns `None` if the node has not reported.
+fn encrypts(cluster: &Cluster, address: &String) -> Option<bool> {
+    Some(cluster.report(address)?.encryption.get(address)?.keys.last()?.id.is_some())
+}
+
+/// An unfinished upgrade has no record of security yet.
+fn check_security(cluster: &Cluster, found: &mut Vec<Finding>) {
+    let topology = &cluster.topology;
+    if !topology.cluster_level.has(gates::SECURITY_RECORD) {
+        return;
+    }
+    found.extend(topology.is_open.then(|| Finding::new(ClusterOpen)));
+    if topology.requires_encryption {
+        let schedules = topology.plain_schedules.iter();
+        found.extend(schedules.map(|name| Finding::with_detail(ScheduleUnencrypted, name.clone())));
+    } else {
+        let reported = BTreeSet::from_iter(cluster.labels().filter_map(|(address, _)| encrypts(cluster, address)));
+        found.extend((reported == [true].into()).then(|| Finding::new(EncryptionOptional)));
+    }
+}
+
+/// A node that had data before the cluster started to encrypt may run without a master key.
 fn check_encryption(cluster: &Cluster, found: &mut Vec<Finding>) {
-    let current_key = |address: &String| cluster.report(address)?.encryption.get(address)?.keys.last();
-    let encrypts = |address| current_key(address).map(|key| key.id.is_some());
+    let encrypts = |address| encrypts(cluster, address);
     if cluster.labels().any(|(address, _)| encrypts(address) == Some(true)) {
         let plain = cluster.labels().filter(|(address, _)| encrypts(address) == Some(false));
         found.extend(plain.map(|(address, label)| Finding::on_node(NodeUnencrypted, address, label)));

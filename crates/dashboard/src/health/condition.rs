@@ -143,6 +143,9 @@ conditions! {
         "Add a new CA to the CA file of every node and client, and then issue new certificates with it.";
     NodeUnencrypted: "node_unencrypted", Warning, Node, "Writes plain text, while other nodes encrypt",
         "Give it a master key in `[security.encryption]`, and restart it. See `ferrite ctl security encryption`.";
+    ScheduleUnencrypted: "schedule_unencrypted", Warning, Cluster, "A schedule writes the data of this encrypted cluster in plain text",
+        "Create a schedule whose destination has a key, and remove this one. To keep it, run \
+         `ferrite ctl backup schedule set` with --allow-unencrypted.";
     RecoveryPointOld: "recovery_point_old", Warning, Cluster, "The recovery point is too old, or is not advancing",
         "Fix the cause. See `ferrite ctl job` and `ferrite ctl backup schedule`.";
     RehearsalFailed: "rehearsal_failed", Warning, Cluster, "The rehearsal of a backup has failed",
@@ -166,6 +169,10 @@ conditions! {
     UpgradeUnfinished: "upgrade_unfinished", Notice, Cluster, "The upgrade is unfinished",
         "Run `ferrite ctl upgrade finish --yes` to enable the new features. \
          Nodes cannot return to the previous release after that.";
+    ClusterOpen: "cluster_open", Notice, Cluster, "Every certificate of the CA can use all data",
+        "To close the cluster, run `ferrite ctl grants on`.";
+    EncryptionOptional: "encryption_optional", Notice, Cluster, "The nodes encrypt, but backups and new nodes need not",
+        "To require that, run `ferrite ctl security encryption on`.";
     SingleStore: "single_store", Notice, Cluster, "The data is on a single store",
         "Add two more to tolerate a failure.";
     ZonesNotSpread: "zone_dependency", Notice, Cluster, "The cluster would not survive the loss of a zone",

@@ -205,6 +205,9 @@ fn health_with(condition: Condition) -> Health {
         StoreDraining => c.topology.stores[0].is_being_removed = true,
         MixedVersions => report(c).version = "0.1.0 (commit)".into(),
         UpgradeUnfinished => c.topology.cluster_level = ClusterLevel::OLDEST,
+        ClusterOpen => c.topology.is_open = true,
+        EncryptionOptional => (1..=3).for_each(|id| set_data_key(c, id, Some("key"))),
+        ScheduleUnencrypted => (c.topology.requires_encryption, c.topology.plain_schedules) = (true, vec!["nightly".into()]),
         SingleStore => c.topology.stores.truncate(1),
         JobRunning => add_job(c, "running", "restore"),
     }

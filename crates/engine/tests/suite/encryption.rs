@@ -111,6 +111,29 @@ fn encryption_turns_on_rotates_and_turns_off() {
 }
 
 #[test]
+fn plain_files_are_rewritten_without_a_manual_compaction() {
+    for blob_threshold in [small().blob_threshold, without_blobs(small()).blob_threshold] {
+        let dir = tempfile::tempdir().unwrap();
+        let config = EngineConfig {
+            compression: Compression::None,
+            memtable_size: base::ByteSize::kib(16),
+            blob_threshold,
+            ..small()
+        };
+        fill(&LsmEngine::open_inline(dir.path(), &config).unwrap());
+        keys::encrypt(dir.path());
+        let disk = keys::disk(dir.path());
+        let engine = LsmEngine::open_inline_on(&disk, dir.path(), &config).unwrap();
+        for _ in 0..3 {
+            keys::retire(&engine, disk.keyring());
+            engine.tick().unwrap();
+        }
+        assert_eq!((marked(dir.path()), disk.keyring().ids().len()), (String::new(), 1));
+        assert_eq!(contents(&*engine.snapshot(), Cf::Default).len(), PAIRS);
+    }
+}
+
+#[test]
 fn other_keys_are_an_error_of_their_own_and_change_nothing() {
     let [dir, other] = [(); 2].map(|()| tempfile::tempdir().unwrap());
     [&dir, &other].into_iter().for_each(|dir| keys::encrypt(dir.path()));

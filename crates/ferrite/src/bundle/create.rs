@@ -134,10 +134,8 @@ fn new_plan(args: &CreateArgs, primary: Option<&Primary>) -> Result<Plan> {
         "{} does not exist; name the hosts of a new cluster, or pass an existing cluster's directory as --dir",
         args.dir.join(PLAN).display()
     );
-    Ok(match primary {
-        Some(Primary { plan, .. }) => Plan::new(plan.api_version, plan.require_grants),
-        None => Plan::new(args.api_version.unwrap_or(ApiVersion::V2), true),
-    })
+    let of_primary = primary.map(|primary| primary.plan.api_version);
+    Ok(Plan::new(of_primary.or(args.api_version).unwrap_or(ApiVersion::V2)))
 }
 
 fn update_plan(plan: &mut Plan, args: &CreateArgs, dir: &Directory, is_new: bool) -> Result<()> {
@@ -190,8 +188,8 @@ fn write_files(dir: &Directory, plan: &Plan, args: &CreateArgs, is_new: bool) ->
         issuer.issue(&subject_of(host, args, dir)?, args.days)?;
     }
     let commands = dir.write_bundles(plan)?;
-    issuer.issue(&Subject::named(MONITOR), args.days)?;
-    let (admin, _) = issuer.issue(&Subject::named(ADMIN), args.days)?;
+    issuer.issue(&Subject::client(MONITOR), args.days)?;
+    let (admin, _) = issuer.issue(&Subject::client(ADMIN), args.days)?;
     let settings = [("endpoints", PD_PORT), ("entry-endpoints", ENTRY_PORT)];
     let settings = settings.map(|(name, port)| (name, plan.members(port).join(",")));
     issuer::write_profile(&dir.join(ADMIN_PROFILE), &settings, &admin)?;

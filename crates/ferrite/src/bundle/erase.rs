@@ -4,9 +4,11 @@ use std::fs;
 use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
+use crypto::KeySource;
 use issuer::private_file;
 
-use super::{Bundle, CA, KEYS, RECORD, identity_files, merge, remove_if_exists, systemd};
+use super::{Bundle, CA, KEYS, RECORD, SERVER_CONFIG, identity_files, merge, remove_if_exists, systemd};
+use crate::config::Config;
 
 /// The credentials of the backups' bucket.
 const AGENT_ENVIRONMENT: &str = "agent.env";
@@ -22,6 +24,15 @@ pub fn run(dir: &Path, bundle: Bundle, has_units: bool) -> Result<()> {
     let [_, key] = identity_files(&installed.host);
     for name in KEYS.into_iter().chain([key.as_str(), AGENT_ENVIRONMENT]) {
         remove_if_exists(&dir.join(name))?;
+    }
+    // A rotation leaves keys under other names. One outside the directory may be shared with other nodes.
+    if let Ok(Config { security, .. }) = Config::load(&dir.join(SERVER_CONFIG), None) {
+        for source in [security.encryption.master_key, security.encryption.previous_master_key] {
+            match source {
+                KeySource::File { path } if path.starts_with(dir) => remove_if_exists(&path)?,
+                _ => {}
+            }
+        }
     }
     // With this record, the node rejects the bundles from before its retirement.
     let record = Bundle {

@@ -27,8 +27,9 @@ pub const PACKAGED: [(&str, &str); 2] = [
 
 /// Install a bundle in /etc/ferrite, and start or reload the node and its backup agent. Run it as root.
 ///
-/// It keeps the node's encryption keys and the settings that you have edited, and never restarts a running node. The bundle
-/// of a retired host instead stops the node and the agent, and erases their keys.
+/// It keeps the node's encryption keys and the settings that you have edited, and never restarts a running node. A stopped
+/// node that has data stays stopped, unless it gets another name. The bundle of a retired host instead stops the node and the
+/// agent, and erases their keys.
 #[derive(Debug, clap::Args)]
 pub struct InstallArgs {
     /// The bundle [default: standard input].
@@ -80,9 +81,14 @@ pub fn run(args: &InstallArgs) -> Result<()> {
         return Ok(());
     }
     let marker = dir.join(AGENT_CHANGED);
-    let was_running = systemd::start_or_reload(marker.exists()).context("the files are installed, but not in use")?;
+    let new_config = Config::load(&config, None);
+    let is_new = match (&old_config, &new_config) {
+        (Ok(old), Ok(new)) => old.server.advertise_addr != new.server.advertise_addr || !has_data(&new.server.data_dir),
+        _ => true,
+    };
+    let was_running = systemd::start_or_reload(is_new, marker.exists()).context("the files are installed, but not in use")?;
     let _often_absent = fs::remove_file(marker);
-    if let (true, Ok(old), Ok(new)) = (was_running, old_config, Config::load(&config, None)) {
+    if let (true, Ok(old), Ok(new)) = (was_running, old_config, new_config) {
         let mut options = old.with_reloadable(&new).changed_options(&new);
         // A running node learns PD's members from PD.
         options.retain(|option| option != "pd.initial-cluster" && option != "pd.join");
@@ -91,6 +97,10 @@ pub fn run(args: &InstallArgs) -> Result<()> {
         }
     }
     Ok(())
+}
+
+fn has_data(data_dir: &Path) -> bool {
+    ["store", "pd"].iter().any(|part| data_dir.join(part).exists())
 }
 
 impl Installation {

@@ -39,7 +39,7 @@ pub struct Plan {
     /// Every host that was ever listed. It distinguishes a removed host from one that an old copy of the plan lacks.
     #[serde(default)]
     pub known_hosts: BTreeSet<String>,
-    /// False in the plans of earlier releases, whose applications may have no grants.
+    /// Set in the plans of release 0.6.0, whose clusters need `server.require-grants` until their upgrade is finished.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub require_grants: bool,
     /// The hosts of this cluster's standbys, which are admins here.
@@ -78,14 +78,14 @@ impl Source {
 
 impl Plan {
     /// Starts the plan of a new cluster.
-    pub fn new(api_version: ApiVersion, require_grants: bool) -> Plan {
+    pub fn new(api_version: ApiVersion) -> Plan {
         Plan {
             api_version,
             hosts: Vec::new(),
             pd_members: Vec::new(),
             backup_to: None,
             known_hosts: BTreeSet::new(),
-            require_grants,
+            require_grants: false,
             standby_hosts: BTreeSet::new(),
             zones: Zones::default(),
             pd_names: BTreeMap::new(),

@@ -22,10 +22,18 @@ pub fn service_group() -> Result<u32> {
     group.parse().context("read the group of the user ferrite")
 }
 
-/// Enables both units, and makes them use the installed files. Returns true if the node was already running.
+/// Enables both units, and makes them use the installed files. Returns true if the node was already running. A node that the
+/// operator has stopped is started only if it `is_new`, because its data may be unfit to serve.
 ///
 /// It does not wait until the node is ready, because the first nodes of a cluster wait for each other.
-pub fn start_or_reload(is_agent_changed: bool) -> Result<bool> {
+pub fn start_or_reload(is_new: bool, is_agent_changed: bool) -> Result<bool> {
+    if !is_new && state()? == "dead" {
+        if is_agent_changed {
+            systemctl(&["try-restart", "--no-block", AGENT])?;
+        }
+        eprintln!("the node stays stopped; to start it, run `systemctl enable --now {NODE} {AGENT}`");
+        return Ok(false);
+    }
     systemctl(&["enable", NODE, AGENT])?;
     let was_running = matches!(state()?.as_str(), "start" | "running" | "reload");
     if was_running {

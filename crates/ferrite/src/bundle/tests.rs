@@ -129,10 +129,7 @@ fn a_node_gets_the_configuration_of_the_manual_with_an_entry_port_and_grants() {
         .replace("HOST", "db-1")
         .replace("\"/", &format!("\"{}/", site.path("node").display()));
     let by_hand = Config::parse("page", &by_hand, None).unwrap();
-    assert_eq!(
-        site.config("node").changed_options(&by_hand),
-        ["server.entry-addr", "server.require-grants"]
-    );
+    assert_eq!(site.config("node").changed_options(&by_hand), ["server.entry-addr"]);
 
     let (ca_key, bundle) = (site.read("ours/certificates/ca.key"), site.read("ours/db-1.bundle"));
     assert!(!bundle.contains(ca_key.lines().nth(2).unwrap()));

@@ -64,6 +64,8 @@ impl CommonArgs {
     /// Reads the file, and translates the logging and security settings that TiKV and PD share.
     fn begin(self) -> Result<Translation, Failure> {
         let mut settings = self.config.as_deref().map(Translation::load).transpose()?.unwrap_or_default();
+        let config = settings.config();
+        (config.is_upstream, config.security.open_access) = (true, true);
         settings.flag("log.level", self.log_level);
         settings.flag("log.file.filename", self.log_file);
         settings.flag("metric.address", self.metrics_addr);

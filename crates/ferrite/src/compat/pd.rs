@@ -92,8 +92,7 @@ impl PdArgs {
         translate_schedule(&mut settings);
         reject_unsupported(&mut settings);
 
-        let mut config = settings.finish()?;
-        config.writes_join_file = true;
+        let config = settings.finish()?;
         check_not_upstream_data(&config.server.data_dir, &["member/wal"])?;
         Ok(config)
     }

@@ -115,7 +115,10 @@ impl Translation {
         };
         *slot = value.into();
         match table.try_into::<Config>() {
-            Ok(config) => self.config = config,
+            Ok(config) => {
+                let is_upstream = self.config.is_upstream;
+                self.config = Config { is_upstream, ..config }
+            }
             Err(error) => self.reject(key, error.message()),
         }
         self.origins.insert(option.to_owned(), key.to_owned());

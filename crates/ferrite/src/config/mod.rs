@@ -113,7 +113,8 @@ section! { "server",
         pub tikv_version: String = pd_server::tikv_version::DEFAULT.into(),
         /// Allow listening on non-loopback addresses without TLS.
         pub allow_insecure: bool = false,
-        /// Deny data to certificates without a role, even before the cluster's first grant. Set it on all nodes.
+        /// Keep a cluster from release 0.6.0 closed before its first grant. `ferrite ctl upgrade finish` records that in the
+        /// cluster, after which the option has no effect.
         pub require_grants: bool = false,
         /// Network threads, up to 256. 0 means one per core from 2 to 8, and three per 4 cores on larger machines.
         pub grpc_threads: usize = 0,
@@ -214,9 +215,10 @@ pub struct Config {
     /// The keys of a TiKV or PD configuration file that have no equivalent.
     #[serde(skip)]
     pub ignored: Vec<String>,
-    /// Whether PD records its members for tidb-operator's start script. Only `pd-server` does.
+    /// It comes from `tikv-server` or `pd-server`. A master key then says nothing about the other nodes and the backups, and PD
+    /// records its members for tidb-operator's start script.
     #[serde(skip)]
-    pub writes_join_file: bool,
+    pub is_upstream: bool,
     /// The defaults, except in tests.
     #[serde(skip)]
     pub timings: Timings,
@@ -526,12 +528,6 @@ impl Config {
                 pd.merge_after, raft.region_max_size, raft.region_max_keys
             ));
         }
-        if security.is_on() && security.peer_allowed_cn.is_empty() {
-            warnings.push("security.peer-allowed-cn is not set: any client certificate can act as a store or PD member".into());
-        }
-        if security.is_on() && security.admin_allowed_cn.is_empty() {
-            warnings.push("security.admin-allowed-cn is not set: any client certificate can administer the cluster".into());
-        }
         if security.encryption.master_key.is_set() && !security.encryption.is_on() {
             warnings.push("security.encryption.data-encryption-method is \"plaintext\": new data is not encrypted".into());
         }
@@ -591,7 +587,7 @@ impl Config {
             return;
         }
         let (certificate, authority) = (security.cert_path.clone().into(), security.ca_path.clone().into());
-        match Security::open(security).and_then(|_| tls::NodeCertificate::load(&certificate, &authority)) {
+        match Security::open(security, false).and_then(|_| tls::NodeCertificate::load(&certificate, &authority)) {
             Ok(certificate) => self.validate_certificate(&certificate, errors),
             Err(error) => errors.0.push(format!("security: {}", base::log::chain(&error))),
         }

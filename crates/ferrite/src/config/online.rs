@@ -108,7 +108,7 @@ impl Config {
         *json.pointer_mut(&pointer(option)).expect("the option exists") = value.clone();
         Ok(Config {
             ignored: self.ignored.clone(),
-            writes_join_file: self.writes_join_file,
+            is_upstream: self.is_upstream,
             timings: self.timings,
             ..serde_json::from_value(json)?
         })

@@ -1,8 +1,8 @@
 //! Rotates a log file by size: `log` becomes `log.1`, `log.1` becomes `log.2`, and the oldest is replaced.
 
-use std::fs::{self, File};
+use std::fs::{self, File, Permissions};
 use std::io;
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 use crate::config::LoggingConfig;
@@ -14,7 +14,12 @@ pub fn old_path(path: &Path, number: usize) -> PathBuf {
 
 pub(super) fn open(path: &Path) -> io::Result<File> {
     path.parent().map_or(Ok(()), fs::create_dir_all)?;
-    File::options().append(true).create(true).open(path)
+    let file = File::options().append(true).create(true).mode(0o640).open(path)?;
+    // The file may have audit lines. One that belongs to another user keeps the mode that its owner has chosen.
+    if let Some(named) = fs::symlink_metadata(path).ok().filter(fs::Metadata::is_file) {
+        let _not_the_owner = file.set_permissions(Permissions::from_mode(named.mode() & 0o770));
+    }
+    Ok(file)
 }
 
 /// Returns the file that must replace `current`, if it is too large, was deleted, or was replaced by another process. After an
@@ -70,6 +75,16 @@ mod tests {
         config: LoggingConfig,
         file: File,
         _dir: tempfile::TempDir,
+    }
+
+    #[test]
+    fn other_users_cannot_read_a_new_file_or_an_old_one() {
+        let log = Log::new();
+        let mode = || log.config.file.metadata().unwrap().mode() & 0o777;
+        assert_eq!(mode() & 0o037, 0);
+        fs::set_permissions(&log.config.file, Permissions::from_mode(0o644)).unwrap();
+        open(&log.config.file).unwrap();
+        assert_eq!(mode(), 0o640);
     }
 
     impl Log {

@@ -13,6 +13,7 @@ use base::ClusterId;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use kv_server::pd_client::StorePd;
+use kv_server::tasks::tenants::check_can_enforce;
 use net::security::Security;
 use pd_server::peers::bootstrap::{LOG_EVERY, PAUSE};
 use tls::Dialer;
@@ -20,7 +21,7 @@ use tracing::info;
 
 use super::pd::PreparedPd;
 use super::store::{ClusterView, PreparedStore, check_admission};
-use super::{is_tombstone, with_advice};
+use super::{is_tombstone, newcomer, with_advice};
 use crate::config::Config;
 
 /// How long the leader of the other members has to describe the cluster.
@@ -50,21 +51,28 @@ pub async fn prepare_store(
     store.stage_upgrade(config).await
 }
 
-/// Waits until the leader of `members` has described the cluster, and fails if that rejects `store`.
+/// Waits until the leader of `members` has described the cluster, and fails if that rejects this member or its `store`. The member
+/// takes the leader's policy, without which it might not accept that leader as a peer.
 pub async fn wait_for_admission(
     config: &Config,
     security: &Security,
     members: &[String],
-    store: &PreparedStore,
+    store: Option<&PreparedStore>,
 ) -> anyhow::Result<()> {
     for round in 1_u32.. {
-        if let Some(link) = connect(members, store.cluster(), &security.dialer).await
-            && let Some(view) = ask(&link, store).await
+        if let Some(link) = connect(members, store.and_then(PreparedStore::cluster), &security.dialer).await
+            && let Ok(Ok(policy)) = tokio::time::timeout(ASK_TIMEOUT, newcomer::ask_policy(&link, 0)).await
         {
-            return match check_admission(config, security, store, &view).await {
-                Err(error) if is_tombstone(&error) => Ok(()),
-                checked => checked.map_err(|error| with_advice(error, true)),
-            };
+            newcomer::check_key(config, &policy)?;
+            security.tenants.assume(&policy);
+            check_can_enforce(&security.tenants)?;
+            let Some(store) = store else { return Ok(()) };
+            if let Some(view) = ask(&link, store).await {
+                return match check_admission(config, security, store, &view).await {
+                    Err(error) if is_tombstone(&error) => Ok(()),
+                    checked => checked.map_err(|error| with_advice(error, true)),
+                };
+            }
         }
         if round.is_multiple_of(LOG_EVERY) {
             info!(?members, "waiting for a PD leader before this member joins");

@@ -76,11 +76,17 @@ impl OwnFiles {
         agent
             .set_start_check(move || weak.upgrade().map(|files| files.check_now()).unwrap_or_default())
             .await;
-        let mut reported = Vec::new();
+        let (mut reported, mut probed) = (Vec::new(), self.authorities());
         for poll in 1_u64.. {
             tokio::time::sleep(interval).await;
-            if poll.is_multiple_of(POLLS_PER_PROBE) || self.mismatch.lock().is_some() {
+            let authorities = self.authorities();
+            if poll.is_multiple_of(POLLS_PER_PROBE) || self.mismatch.lock().is_some() || authorities != probed {
                 self.probe_other_nodes().await;
+                // A node with the files of another cluster needs its open connections, to serve and to report the mistake.
+                if self.mismatch.lock().is_none() && !authorities.is_empty() {
+                    self.security.tenants.trust_only(authorities.clone());
+                }
+                probed = authorities;
             }
             let files = self.clone();
             let Ok(errors) = blocking(move || Ok(files.poll())).await else {
@@ -96,6 +102,10 @@ impl OwnFiles {
             agent.set_start_errors(errors.clone());
             reported = errors;
         }
+    }
+
+    fn authorities(&self) -> Vec<String> {
+        self.security.acceptor.iter().flat_map(tls::Acceptor::authorities).collect()
     }
 
     async fn probe_other_nodes(&self) {

@@ -25,6 +25,7 @@ use pd::log::{Identity, Stored};
 use pd::{ClusterRequest, Handle, MemberId, Options, Pd, Reply};
 use pd_server::etcd;
 use pd_server::http_api;
+use pd_server::keyspace_ids::KeyspaceIds;
 use pd_server::peers::bootstrap::{self, Bootstrap};
 use pd_server::peers::{Links, Peers};
 use pd_server::service;
@@ -69,7 +70,7 @@ impl PdNode {
         store: Option<&PreparedStore>,
         status: &Arc<Status>,
     ) -> anyhow::Result<PdNode> {
-        let others = prepared.other_members(config);
+        let (others, has_cluster) = (prepared.other_members(config), prepared.cluster().is_some());
         let PreparedPd {
             dir,
             ports,
@@ -92,7 +93,7 @@ impl PdNode {
         let findings = copy.unwrap_or_default();
         let handle = Handle::not_started(MemberId(me.id)).with_vote_floor(findings.floor);
         // The member may serve requests before it has replayed its log.
-        if !log.stored().is_empty() {
+        if has_cluster {
             security.tenants.assume_unchanged();
         }
         pd_server::tenants::follow(&handle, security.tenants.clone());
@@ -139,7 +140,7 @@ impl PdNode {
         if needs_group {
             log = enter_group(log, config, cluster, &me, dialer).await?;
             peers.enter_group(log.stored().identity.clone());
-            if let Some(store) = store.filter(|_| log.stored().is_empty()) {
+            if log.stored().is_empty() {
                 combined::wait_for_admission(config, security, &others, store).await?;
             }
         }
@@ -157,6 +158,7 @@ impl PdNode {
                 txn: config.pd.split_txn_keys.clone(),
             },
             level_if_new: level_if_new(log.stored(), &me, dialer).await?,
+            requires_grants_if_new: !config.security.open_access,
             merge_after: config.pd.merge_after.0,
             timings: config.timings,
         };
@@ -186,7 +188,7 @@ impl PdNode {
         } else {
             info!(%address, name = me.name, cluster_id = handle.cluster().0, "placement driver started")
         }
-        if config.writes_join_file {
+        if config.is_upstream {
             join_file::write(&config.server.data_dir, &handle.status().members).await;
         }
         let fingerprint = Fingerprint::of(dir);
@@ -279,7 +281,8 @@ fn serve(
         .merge(http_api::routes(handle.clone(), crate::COMMIT))
         .merge(pages)
         .merge(status.pd_routes())
-        .fallback(listen::unknown_route);
+        .fallback(listen::unknown_route)
+        .layer(axum::Extension(KeyspaceIds::new(security.dialer.clone())));
     let routes = service::forward::layer(offload::layer(routes), handle.clone(), security.dialer.clone());
     let served = Served {
         routes: pd_server::tidb::extend(routes, handle.clone(), security.dialer.clone()),

@@ -139,11 +139,12 @@ impl Enforcer {
         let known = self.registry.rules();
         let usage = self.measure(raft, known.policy()).await;
         // `server.require-grants` does not count. PD would turn grants on, and a restore would then keep the empty list.
-        let was_enforced = is_on(known.policy(), self.has_marker);
+        let was_enforced = self.is_on(known.policy(), self.has_marker);
         let mut request = SyncRequest {
             cluster_id: self.link.cluster().0,
             store_id: self.store.0,
             was_enforced,
+            starts_encryption: self.registry.starts_encryption(),
             usage,
             lost_revocations: self.lost.as_ref().map(|(_, lost)| lost.clone()).unwrap_or_default(),
             ..self.exchange.report(known.policy())
@@ -153,7 +154,7 @@ impl Enforcer {
         let new = self.exchange.on_response(known.policy(), response?);
         let policy = new.as_ref().unwrap_or(known.policy());
         // The marker and the quotas come first, because installing a policy confirms it.
-        self.update_marker(is_on(policy, was_enforced)).await;
+        self.update_marker(self.is_on(policy, was_enforced)).await;
         self.registry.install(policy);
         self.maybe_save_keyspaces(policy).await;
         if self.lost.as_ref().is_none_or(|(version, _)| *version != policy.version) {
@@ -162,6 +163,10 @@ impl Enforcer {
             self.lost = Some((policy.version, lost));
         }
         Ok(())
+    }
+
+    fn is_on(&self, policy: &Policy, if_unset: bool) -> bool {
+        self.registry.is_closed_by(policy) || (if_unset && policy.enforcement() == Enforcement::Unset)
     }
 
     /// Measures what has changed, and returns the rates since the last call.
@@ -220,13 +225,6 @@ impl Enforcer {
             // The runtime is shutting down.
             Err(_) => {}
         }
-    }
-}
-
-fn is_on(policy: &Policy, if_unset: bool) -> bool {
-    match policy.enforcement() {
-        Enforcement::Unset => if_unset,
-        set => set == Enforcement::On,
     }
 }
 

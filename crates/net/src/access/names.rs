@@ -1,5 +1,7 @@
 //! Maps the common names of a certificate to its roles.
 
+use proto::ferrite_tenant::Security;
+
 use super::Role;
 
 /// The lists of common names in `[security]`.
@@ -7,16 +9,20 @@ use super::Role;
 pub struct AllowedNames {
     /// Empty allows all.
     pub clients: Vec<String>,
-    /// Empty allows all clients.
+    /// Empty allows all clients of an open cluster.
     pub peers: Vec<String>,
-    /// Empty allows all clients.
+    /// Empty allows all clients of an open cluster.
     pub admins: Vec<String>,
     /// These have no other role, whatever the other lists say.
     pub monitors: Vec<String>,
 }
 
 impl AllowedNames {
-    /// Returns the roles of a connection whose certificate has these common names, or of one without a certificate.
+    pub(super) fn has_empty_list(&self) -> bool {
+        self.peers.is_empty() || self.admins.is_empty()
+    }
+
+    /// Returns the roles in an open cluster of a connection whose certificate has these common names, or of one without a certificate.
     pub(super) fn roles(&self, names: Option<&[String]>) -> Roles {
         let is_listed = |listed: &[String]| names.unwrap_or_default().iter().any(|name| listed.contains(name));
         let is_allowed = |allowed: &[String]| allowed.is_empty() || is_listed(allowed);
@@ -32,13 +38,17 @@ impl AllowedNames {
         roles
     }
 
-    /// Like [`AllowedNames::roles`], while grants are enforced: an empty list of admins or peers then allows none.
-    pub(super) fn listed_roles(&self, names: Option<&[String]>) -> Roles {
-        let is_listed = |listed: &[String]| names.unwrap_or_default().iter().any(|name| listed.contains(name));
-        let roles = self.roles(names);
+    /// Like [`AllowedNames::roles`], while grants are enforced: an empty list of admins or peers then allows only the `implied`
+    /// names.
+    pub(super) fn listed_roles(&self, names: Option<&[String]>, implied: &Security) -> Roles {
+        let is_listed = |listed: &[String], implied: &[String]| {
+            let listed = if listed.is_empty() { implied } else { listed };
+            names.unwrap_or_default().iter().any(|name| listed.contains(name))
+        };
+        let (roles, is_peer) = (self.roles(names), is_listed(&self.peers, &implied.peers));
         let listed = Roles {
-            is_admin: roles.is_admin && (is_listed(&self.admins) || is_listed(&self.peers)),
-            is_peer: roles.is_peer && is_listed(&self.peers),
+            is_admin: roles.is_client && (is_peer || is_listed(&self.admins, &implied.admins)),
+            is_peer: roles.is_peer && is_peer,
             ..roles
         };
         listed.check_invariants();

@@ -230,7 +230,10 @@ impl Http {
             .as_ref()
             .filter(|_| self.is_secure && self.permissions.has(Role::Peer))?;
         let identity = peer.on_behalf_of(request.headers().get(FORWARDED)?, |names| {
-            self.permissions.are_privileged(names)
+            (
+                self.permissions.are_privileged(names),
+                self.permissions.are_open_admins(names),
+            )
         });
         Some(Caller(Some(Arc::new(identity.with_forwarded_certificate(request.headers())))))
     }

@@ -55,7 +55,7 @@ impl Node {
             ..Served::default()
         };
         let port = listen::bind(([127, 0, 0, 1], 0).into(), "--addr").unwrap();
-        let listener = listen::serve(port, served, 10, Security::open(&config).unwrap().acceptor).unwrap();
+        let listener = listen::serve(port, served, 10, Security::open(&config, true).unwrap().acceptor).unwrap();
         Node {
             listener,
             revoked,

@@ -233,14 +233,15 @@ impl Identity {
         }
     }
 
-    /// Returns the caller that this peer names in the header [`FORWARDED`]. A malformed value names none.
-    pub fn on_behalf_of(&self, header: &HeaderValue, is_privileged: impl FnOnce(&[String]) -> bool) -> Identity {
+    /// Returns the caller that this peer names in the header [`FORWARDED`]. A malformed value names none. `roles` returns whether
+    /// its names are privileged, and whether they are those of an admin because the cluster is open.
+    pub fn on_behalf_of(&self, header: &HeaderValue, roles: impl FnOnce(&[String]) -> (bool, bool)) -> Identity {
         let (names, address) = header.to_str().ok().and_then(|text| text.split_once('@')).unwrap_or_default();
         let names = names.split_terminator(',').map(from_hex).collect::<Option<Vec<_>>>();
         let names = names.unwrap_or_default();
-        let (is_privileged, address) = (is_privileged(&names), address.chars().take(64).collect());
+        let ((is_privileged, is_open_admin), address) = (roles(&names), address.chars().take(64).collect());
         Identity {
-            is_admin: is_privileged || (self.is_admin && !self.is_privileged),
+            is_admin: is_privileged || is_open_admin,
             is_forwarded: true,
             ..Identity::new(names, address, is_privileged, self.registry.clone(), self.auditor.clone())
         }

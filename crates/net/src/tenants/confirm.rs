@@ -19,19 +19,29 @@ pub fn confirm_server(registry: Registry) -> TenantNodeServer {
 impl TenantNode for Registry {
     /// Waits for as long as the caller does.
     async fn confirm(&self, request: Request<ConfirmRequest>) -> Result<Response<ConfirmResponse>, Status> {
-        let ConfirmRequest { version, is_query } = request.into_inner();
+        let ConfirmRequest {
+            version,
+            is_query,
+            records_roles,
+        } = request.into_inner();
         if is_query {
             return Ok(Response::new(ConfirmResponse {
                 certificate: self.own_certificate(),
                 authorities: self.0.acceptor.get().map(tls::Acceptor::authorities).unwrap_or_default(),
-                ..ConfirmResponse::default()
+                security: Some(self.report()),
+                obstacle: self.obstacle().unwrap_or_default().to_owned(),
             }));
         }
         self.wait_for(|rules| !rules.is_pending && rules.policy.version >= version)
             .await;
         let settled = self.revoked().settle().await;
         settled.map_err(|error| Status::internal(format!("failed to save the revoked certificates: {error}")))?;
-        let obstacle = self.obstacle().unwrap_or_default().to_owned();
+        let obstacle = if records_roles {
+            self.obstacle()
+        } else {
+            self.obstacle_without_record()
+        };
+        let obstacle = obstacle.unwrap_or_default().to_owned();
         // The first grant can commit once all nodes have responded. A node that is killed then must not assume that there is
         // none.
         if version == 0

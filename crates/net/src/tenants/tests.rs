@@ -229,7 +229,7 @@ fn forwarding_keeps_the_caller_and_an_old_member_names_none() {
     Caller(Some(identity(&registry, odd_name, false))).forward(&mut headers);
     let peer = identity(&registry, "db", true);
     for (header, may_read) in [(headers[FORWARDED].clone(), true), (1.into(), false)] {
-        let caller = Caller(Some(Arc::new(peer.on_behalf_of(&header, |names| names == ["db"]))));
+        let caller = Caller(Some(Arc::new(peer.on_behalf_of(&header, |names| (names == ["db"], false)))));
         assert_eq!(caller.tenant().unwrap().rights.has_keyspace(Some(1), Access::Read), may_read);
     }
 }

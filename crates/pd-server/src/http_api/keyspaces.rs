@@ -83,7 +83,7 @@ struct CreateBody {
     config: Option<BTreeMap<String, String>>,
 }
 
-async fn create(State(handle): State<Handle>, body: Bytes) -> Page {
+async fn create(State(handle): State<Handle>, extensions: Extensions, body: Bytes) -> Page {
     let request: CreateBody = parse_body(&body)?;
     let command = CreateKeyspace {
         name: request.name,
@@ -91,7 +91,7 @@ async fn create(State(handle): State<Handle>, body: Bytes) -> Page {
         config: request.config.unwrap_or_default(),
         ..CreateKeyspace::default()
     };
-    let created = crate::tenants::create_keyspace(&handle, command).await;
+    let created = crate::tenants::create_keyspace(&handle, extensions.get(), command).await;
     one(keyspaces(created.map_err(super::error_response)?).first())
 }
 

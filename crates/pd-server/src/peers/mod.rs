@@ -251,14 +251,14 @@ impl PdPeers for Peers {
     }
 
     async fn make_keyspace(&self, call: Call<MakeKeyspaceRequest>) -> Result<Response<KeyspacesAnswer>, Status> {
-        let MakeKeyspaceRequest { cluster_id, name, id } = call.into_inner();
+        let (_, extensions, MakeKeyspaceRequest { cluster_id, name, id }) = call.into_parts();
         self.check_cluster(cluster_id)?;
         let command = CreateKeyspace {
             name,
             id,
             ..CreateKeyspace::default()
         };
-        let created = crate::tenants::create_keyspace(&self.handle, command).await;
+        let created = crate::tenants::create_keyspace(&self.handle, extensions.get(), command).await;
         Ok(Response::new(convert::keyspaces(created.map_err(error::to_status)?)))
     }
 

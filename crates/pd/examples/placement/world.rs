@@ -122,6 +122,7 @@ impl World {
             settings_if_new: None,
             split_keys_if_new: Default::default(),
             level_if_new: base::ClusterLevel::NEWEST,
+            requires_grants_if_new: false,
             // The default.
             merge_after: Duration::from_secs(3600),
             timings: base::Timings::DEFAULT,

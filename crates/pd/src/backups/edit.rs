@@ -26,6 +26,11 @@ pub fn is_gated(edit: &Edit) -> bool {
     }
 }
 
+/// Returns true if the edit needs [`SECURITY_RECORD`](base::level::gates::SECURITY_RECORD).
+pub fn has_exemption(edit: &Edit) -> bool {
+    matches!(&edit.kind, Some(Kind::Create(spec) | Kind::Replace(spec)) if spec.allows_unencrypted || spec.skips_grants)
+}
+
 pub fn check_spec(name: &str, spec: &Spec) -> Result<(), Error> {
     check_name("the schedule", name)?;
     check_name("the destination or the source", &spec.place)?;
@@ -34,6 +39,8 @@ pub fn check_spec(name: &str, spec: &Spec) -> Result<(), Error> {
         place: spec.place.clone(),
         is_standby: true,
         may_overwrite: spec.may_overwrite,
+        allows_unencrypted: spec.allows_unencrypted,
+        skips_grants: spec.skips_grants,
         ..Spec::default()
     };
     match spec {
@@ -41,6 +48,7 @@ pub fn check_spec(name: &str, spec: &Spec) -> Result<(), Error> {
         _ if spec.is_standby => Err(invalid(
             "a standby follows the whole cluster all the time, and has no options",
         )),
+        _ if spec.skips_grants => Err(invalid("only a standby can skip the grants")),
         _ if !is_span(spec.every_ms) => Err(invalid("--every must be from 1s to 36500d")),
         _ if spec.chain_len_max() > Spec::CHAIN_LEN_LIMIT => Err(invalid(format!(
             "--full-every must be at most {} times --every",

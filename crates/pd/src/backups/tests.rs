@@ -68,7 +68,7 @@ impl Bench {
 
     fn claim(&mut self, agent: &Agent) -> Vec<Run> {
         self.change(Kind::Claim(agent.clone())).unwrap();
-        let assigned = assignments(&self.backups, |run| run.agent_id == agent.id);
+        let assigned = assignments(&self.backups, &Policy::default(), |run| run.agent_id == agent.id);
         assigned.into_iter().filter_map(|assignment| assignment.run).collect()
     }
 
@@ -311,7 +311,12 @@ fn after_random_faults_no_reported_time_is_pruned_and_all_schedules_recover() {
                 6..10 => bench.succeed(&run),
                 _ => runs.extend(bench.claim(&agent(id, ""))),
             }
-            assert!(assignments(&bench.backups, |run| run.agent_id == id && !run.kind().is_follower()).len() <= 1);
+            assert!(
+                assignments(&bench.backups, &Policy::default(), |run| run.agent_id == id
+                    && !run.kind().is_follower())
+                .len()
+                    <= 1
+            );
             for schedule in &bench.backups.schedules {
                 assert!(schedule.windows().iter().all(|window| window.from_ms > schedule.pruned_ms));
                 assert!(schedule.history.len() <= runs::HISTORY_MAX);
@@ -354,7 +359,9 @@ fn helpers_run_on_other_agents_and_their_loss_is_no_failure() {
                 ..Report::new(run_id, Outcome::Running)
             }))
             .unwrap();
-        assignments(&bench.backups, |run| run.id == run_id).remove(0).helper_ids
+        assignments(&bench.backups, &Policy::default(), |run| run.id == run_id)
+            .remove(0)
+            .helper_ids
     };
     let log = claim(&mut bench, agent(1, ""), TaskKind::Log)[0];
     assert!(claim(&mut bench, agent(2, ""), TaskKind::Helper).is_empty());

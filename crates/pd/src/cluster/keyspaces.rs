@@ -188,10 +188,15 @@ impl Keyspaces {
     }
 
     fn continue_at(&mut self, id: u32) {
-        self.id_next = id;
-        while self.by_id(self.id_next).is_some() {
-            self.id_next += 1;
+        self.id_next = self.free_id(id);
+    }
+
+    /// Returns the first id from `from` on that has no name.
+    pub fn free_id(&self, mut from: u32) -> u32 {
+        while self.by_id(from).is_some() {
+            from += 1;
         }
+        from
     }
 
     /// Returns the next automatically assigned id.

@@ -3,7 +3,7 @@
 use base::Ts;
 use base::level::gates;
 use proto::ferrite_tenant::change::Kind;
-use proto::ferrite_tenant::{Change, DescribeResponse, Enforcement, Policy, Priority, RevokeCertificates};
+use proto::ferrite_tenant::{Change, DescribeResponse, Enforcement, Policy, Priority, RevokeCertificates, SetSecurity};
 use proto::keyspacepb::KeyspaceState;
 
 use super::*;
@@ -34,11 +34,14 @@ impl<T> Machine<T> {
         Ok(match request {
             TenantRequest::Change(kind, ts) => {
                 check_quotas(&kind)?;
-                if matches!(kind, Kind::RemoveKeyspace(_) | Kind::EraseKeyspace(_)) {
-                    level.require(gates::KEYSPACE_GRACE).map_err(|error| Error::Invalid {
-                        reason: error.to_string(),
-                    })?;
-                }
+                let allowed = match kind {
+                    Kind::RemoveKeyspace(_) | Kind::EraseKeyspace(_) => level.require(gates::KEYSPACE_GRACE),
+                    Kind::SetSecurity(_) => level.require(gates::SECURITY_RECORD),
+                    _ => Ok(()),
+                };
+                allowed.map_err(|error| Error::Invalid {
+                    reason: error.to_string(),
+                })?;
                 Step::Propose(command(kind, ts))
             }
             TenantRequest::Describe => Step::Reply(Reply::Tenants(Box::new(self.describe_tenants()))),
@@ -62,8 +65,32 @@ impl<T> Machine<T> {
                 let erasable = all.filter(|keyspace| self.state.is_erasable(keyspace, wall.0));
                 Step::Reply(Reply::Keyspaces(erasable.cloned().collect()))
             }
+            TenantRequest::FreeId { from } => {
+                let keyspaces = &self.state.keyspaces;
+                let id = keyspaces.free_id(from.max(keyspaces.id_next()));
+                Step::Reply(Reply::FreeKeyspaceId(self.state.has_keyspaces().then_some(id)))
+            }
             TenantRequest::Sync(report) => {
-                if report.was_enforced && self.state.tenants.enforcement() == Enforcement::Unset {
+                let policy = self.state.tenants.clone();
+                if report.starts_encryption
+                    && policy.security().encryption() == Enforcement::Unset
+                    && level.has(gates::SECURITY_RECORD)
+                {
+                    let kind = Some(Kind::SetSecurity(SetSecurity {
+                        encryption: Some(Enforcement::On.into()),
+                        ..SetSecurity::default()
+                    }));
+                    self.propose(
+                        Command::Tenants(Change {
+                            now_ms: wall.0,
+                            kind,
+                            ts: 0,
+                        }),
+                        None,
+                        effects,
+                    );
+                }
+                if report.was_enforced && policy.enforcement() == Enforcement::Unset && !policy.enforces_grants() {
                     // PD has lost its data. The cluster stays closed until an admin grants access again.
                     self.propose(command(Kind::Enforce(Enforcement::On.into()), Ts(0)), None, effects);
                 }

@@ -48,6 +48,8 @@ impl Roles {
         match change {
             // A standby only adds revocations, so it undoes none.
             Kind::RevokeCertificates(_) => false,
+            // Each cluster has its own record.
+            Kind::SetSecurity(_) => false,
             Kind::SetState(_) | Kind::PatchConfig(_) | Kind::Adopt(_) | Kind::RemoveKeyspace(_) | Kind::EraseKeyspace(_) => {
                 is_whole
             }

@@ -17,6 +17,7 @@ fn linked(is_whole_cluster: bool, skips_grants: bool) -> StandbyCheckpoint {
             endpoints,
             is_whole_cluster,
             skips_grants,
+            is_tikv: false,
         }),
         ..StandbyCheckpoint::default()
     }

@@ -10,7 +10,9 @@ use proto::etcdserverpb::DeleteRangeRequest;
 use proto::ferrite_pd::{CreateKeyspace, EtcdCommand, etcd_command};
 use proto::ferrite_tenant::change::Kind;
 use proto::ferrite_tenant::grant::Scope;
-use proto::ferrite_tenant::{Access, Adoption, Change, Enforcement, Grant, KeyspacePolicy, Policy, Quota, Revocation, SetQuota};
+use proto::ferrite_tenant::{
+    Access, Adoption, Change, Enforcement, Grant, KeyspacePolicy, Policy, Quota, Revocation, SetQuota, SetSecurity,
+};
 use proto::keyspacepb::{KeyspaceMeta, KeyspaceState};
 use proto::metapb::Store;
 
@@ -36,6 +38,12 @@ impl State {
             self.tenant_history.push(Ts(request.ts), undo);
         }
         Ok(Reply::Keyspaces(made.into()))
+    }
+
+    pub(super) fn require_grants_from_the_start(&mut self) {
+        let policy = Arc::make_mut(&mut self.tenants);
+        policy.security.get_or_insert_default().requires_grants = true;
+        (policy.version, policy.has_only_revocations) = (1, true);
     }
 
     pub(super) fn change_tenants(&mut self, change: &Change) -> Result<Reply, Error> {
@@ -74,6 +82,7 @@ impl State {
                 Ok(enforcement @ (Enforcement::On | Enforcement::Off)) => policy.set_enforcement(enforcement),
                 Ok(Enforcement::Unset) | Err(_) => return Err(invalid("enforcement must be on or off")),
             },
+            Kind::SetSecurity(set) => set_security(&mut policy, set)?,
             Kind::SetQuota(quota) => self.set_quota(&mut policy, quota)?,
             Kind::SetState(set) => {
                 let state = KeyspaceState::try_from(set.state).map_err(|_| invalid("unknown keyspace state"))?;
@@ -96,7 +105,7 @@ impl State {
             Kind::EraseKeyspace(id) => changed = Some(self.erase(&mut policy, *id, change.now_ms)?),
         }
         self.separate_gc_scopes(&policy);
-        policy.has_only_revocations = policy.is_untouched() && matches!(kind, Kind::RevokeCertificates(_));
+        policy.has_only_revocations = policy.is_untouched() && matches!(kind, Kind::RevokeCertificates(_) | Kind::SetSecurity(_));
         // A PD that is rebuilt without its data must still continue above the version that the stores hold.
         policy.version = change.now_ms.max(policy.version + 1);
         self.tenants = Arc::new(policy);
@@ -319,6 +328,20 @@ impl State {
         let mut labels = self.serving_stores().flat_map(|store| &store.labels);
         labels.any(|label| label.key == proto::API_LABEL && label.value == "v2")
     }
+}
+
+fn set_security(policy: &mut Policy, set: &SetSecurity) -> Result<(), Error> {
+    let security = policy.security.get_or_insert_default();
+    security.requires_grants = set.requires_grants.unwrap_or(security.requires_grants);
+    match set.encryption.map(Enforcement::try_from) {
+        None => {}
+        Some(Ok(encryption @ (Enforcement::On | Enforcement::Off))) => security.set_encryption(encryption),
+        Some(Ok(Enforcement::Unset) | Err(_)) => return Err(invalid("encryption must be on or off")),
+    }
+    if let Some(roles) = &set.roles {
+        (security.peers, security.admins) = (roles.peers.clone(), roles.admins.clone());
+    }
+    Ok(())
 }
 
 /// Fails if nothing is removed, so that a misspelled name does not look like a revocation.

@@ -162,6 +162,7 @@ impl Node {
     fn backups(&self, importer: Arc<Importer>, feeds: Arc<Feeds>) -> BackupService {
         let host = self.host.clone();
         BackupService::new(backup::store::Parts {
+            requires_encryption: Box::new(|| false),
             // A rate limit would block the simulator's thread.
             config: BackupConfig {
                 rate_limit: ByteSize(0),

@@ -234,6 +234,7 @@ impl World {
 /// The options of a full backup of all keys.
 pub fn create_options(to: Location) -> CreateOptions {
     CreateOptions {
+        allow_unencrypted: true,
         to,
         format: Format::Ferrite,
         kind: None,

@@ -84,6 +84,7 @@ impl World {
             return running.program.process;
         }
         let options = FollowOptions {
+            allow_unencrypted: true,
             to: self.directories[dir].location(),
             selection: Selection::default(),
             kind: None,

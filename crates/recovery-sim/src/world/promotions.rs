@@ -61,6 +61,7 @@ impl World {
         let notify = self.notices();
         let command = async move |target: Site| {
             let switchover = Switchover {
+                allow_partial: true,
                 source: &site(pair.source),
                 target: &target,
                 ids: &[],

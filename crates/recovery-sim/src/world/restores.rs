@@ -72,6 +72,9 @@ impl Restore {
             destination: self.is_trial.then(|| trials::destination(shape)),
             replace: true,
             allow_empty: true,
+            allow_disputed: true,
+            allow_partial: true,
+            allow_unmarked: true,
             ..RestoreOptions::new(location(&self.path))
         };
         let announce = |plan: &Plan| drop(announced.replace(Some(plan.summary.clone())));

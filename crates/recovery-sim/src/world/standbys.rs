@@ -16,6 +16,7 @@ use client::{Api, KeyRange, ScanOptions};
 use futures::TryStreamExt as _;
 use history::timeline::{Kind, State, View, Window};
 use pd::role::{Role, Roles};
+use proto::ferrite_agent::Spec;
 use recovery::follower::{RESTART_PAUSE, Stop};
 use recovery::schedules::Link;
 use recovery::standby::{FollowOptions, Follower, Scope};
@@ -196,7 +197,11 @@ impl World {
                 // The consent ends with the first copy.
                 let is_new = super::schedules::find(&link, "standby").await?.is_none();
                 let may_overwrite = is_new && pair.overwrites && pair.phase == Phase::Starting;
-                link.start_standby("standby", &pair.source.to_string(), may_overwrite).await?;
+                let spec = Spec {
+                    may_overwrite,
+                    ..Spec::standby_of(&pair.source.to_string())
+                };
+                link.start_standby("standby", spec).await?;
             }
             return Ok(self.supervise_agent(pair.target));
         }

@@ -44,6 +44,7 @@ pub struct Task<'a> {
     log_verified: Ts,
     succession: Succession,
     sample: Cursor,
+    requires_key: bool,
     /// The schedule's directory, once it is known.
     root: OnceCell<Location>,
 }
@@ -69,6 +70,7 @@ impl<'a> Task<'a> {
                 family: rehearsal.next_family,
                 key: rehearsal.next_key,
             },
+            requires_key: assignment.requires_key,
             root: OnceCell::new(),
         }
     }
@@ -152,6 +154,9 @@ impl<'a> Task<'a> {
             let (old, new) = (self.place.to_string(), place.to_string());
             return Err(Error::PlaceChanged { name, old, new });
         }
+        if self.requires_key && destination.key().is_none() {
+            return Err(super::UNENCRYPTED.into());
+        }
         Ok(self.root.get_or_init(|| destination.join(&self.schedule)).clone())
     }
 
@@ -231,6 +236,8 @@ impl<'a> Task<'a> {
                 keep_history: LOG_HISTORY,
                 rate_limit: self.spec.rate_limit,
                 handover: self.succession.handover.map(|handover| Ts(handover.ts)),
+                // PD has decided that for the run.
+                allow_unencrypted: true,
             },
             stop,
             notify: &|notice| notify(Notice::Log(notice)),
@@ -316,6 +323,8 @@ impl<'a> Task<'a> {
             target: self.worker.site,
             options: &standby::FollowOptions {
                 overwrite: self.spec.may_overwrite,
+                skip_grants: self.spec.skips_grants,
+                allow_unencrypted: self.spec.allows_unencrypted,
                 ..standby::FollowOptions::default()
             },
             stop: self.worker.stop,

@@ -139,6 +139,8 @@ impl Session<'_> {
             rate_limit: options.rate_limit,
             keep_history: None,
             allow_empty: true,
+            // The follower has checked that at its start.
+            allow_unencrypted: true,
             is_log_base: true,
             records_failure: false,
         };

@@ -5,7 +5,9 @@
 //! - It takes the grants of the restored time, without those that a newer record in the backup's directory lacks. It fails if
 //!   such a record may be unreadable.
 //! - A keyspace that it creates gets its grants, its quota and its state in the same step. An existing one keeps its own.
-//! - A cluster that has never had a grant gets all of them, and enforces them, unless that would lock other clients out.
+//! - A cluster that has never had a grant gets all of them, and enforces them. If it cannot, or if that would lock other clients
+//!   out, the restore fails. It never opens a closed cluster.
+//! - Data that was encrypted goes only into a cluster that encrypts.
 //! - Every cluster gets the revoked certificates, even if the restore skips the grants.
 
 use std::collections::{BTreeSet, HashSet};
@@ -19,7 +21,7 @@ use backup::{Error, ReadOptions, Result, catalog, policy};
 use proto::ferrite_backup::{LogHeader, LogTenants, Span};
 use proto::ferrite_tenant::change::Kind;
 use proto::ferrite_tenant::grant::Scope;
-use proto::ferrite_tenant::{Adoption, Enforcement, Grant, Policy, Revocation};
+use proto::ferrite_tenant::{Adoption, Enforcement, Grant, Policy, Revocation, Security};
 use proto::keyspacepb::{KeyspaceMeta, KeyspaceState};
 use proto::revocation;
 
@@ -76,6 +78,10 @@ impl SavedPolicy {
         }
         let mut saved = saved.unwrap_or_default();
         saved.policy = Policy {
+            security: saved.policy.security.map(|security| Security {
+                requires_grants: false,
+                ..security
+            }),
             revocations: saved.policy.revocations,
             ..Policy::default()
         };
@@ -162,6 +168,14 @@ impl Access {
                 ..Access::default()
             });
         };
+        if saved.requires_encryption()
+            && !options.allow_unencrypted
+            && let Some(node) = tenants::find_plain_node(cluster).await?
+        {
+            return Err(Error::Infeasible(format!(
+                "the backup's cluster encrypts its data, but {node} may not; see docs/operate/encrypt.md, or pass --allow unencrypted"
+            )));
+        }
         let current = Tenants::read(cluster).await?;
         let mut target = Target {
             created: created.iter().map(|keyspace| keyspace.id).collect(),
@@ -169,11 +183,16 @@ impl Access {
             is_elsewhere: work.rewrite.is_some(),
             ..Target::default()
         };
-        if current.policy.enforcement() == Enforcement::Unset && saved.enforcement() != Enforcement::Unset {
+        if current.policy.enforcement() == Enforcement::Unset
+            && (saved.enforces_grants() || saved.enforcement() == Enforcement::Off)
+        {
             target.reason_to_stay_open = current.reason_to_stay_open(cluster, &work.spans).await?;
         }
         target.policy = current.policy;
-        let mut access = Access::decide(saved, &target);
+        let mut access = Access::decide(saved, &target)?;
+        if target.policy.enforces_grants() && !saved.enforces_grants() && !is_origin && !options.skip_grants {
+            warnings.push("the backup's cluster was open, but here its clients need `ferrite ctl grants add`".to_owned());
+        }
         let has_new_revocations = !revocation::missing(&target.policy.revocations, &saved.revocations).is_empty();
         // A repetition sends them again, because a node may not have confirmed them.
         if (has_new_revocations || !is_origin) && !injected_bugs::on(Bug::RestoreForgetsRevocations) {
@@ -240,14 +259,22 @@ impl Access {
         !self.policy.grants.is_empty() || !self.policy.keyspaces.is_empty()
     }
 
-    fn decide(saved: &Policy, target: &Target) -> Access {
+    fn decide(saved: &Policy, target: &Target) -> Result<Access> {
         let (mut access, current) = (Access::default(), target.policy.enforcement());
         let starts = current == Enforcement::Unset && !target.is_origin && target.reason_to_stay_open.is_none();
+        let is_closed = target.policy.enforces_grants();
         if starts {
-            access.policy.enforcement = saved.enforcement;
-        } else if saved.enforcement() == Enforcement::On && current != Enforcement::On {
+            access.policy.set_enforcement(match saved.enforcement() {
+                Enforcement::Unset if is_closed || !saved.enforces_grants() => Enforcement::Unset,
+                Enforcement::Off if !is_closed => Enforcement::Off,
+                _ => Enforcement::On,
+            });
+        } else if saved.enforces_grants() && !is_closed && !target.is_origin {
             let reason = target.reason_to_stay_open.as_deref().unwrap_or("its grants were turned off");
-            access.warnings.push(tenants::open_warning(reason));
+            return Err(Error::Infeasible(format!(
+                "{}; run `ferrite ctl grants on` first, or pass --skip grants",
+                tenants::exposure(reason)
+            )));
         }
         // A policy that has never changed has lost no quota.
         let takes_all_quotas = target.policy.is_untouched() && !target.is_origin && !target.is_elsewhere;
@@ -268,7 +295,7 @@ impl Access {
             }
             access.policy.grants = taken;
         }
-        access
+        Ok(access)
     }
 
     /// The first one has all that belongs to no new keyspace, because PD accepts that only together with the first grant.
@@ -353,15 +380,7 @@ mod tests {
         for (current, obstacle, is_elsewhere, expected, warning) in [
             (Unset, None, false, policy(On, [0, 7]), None),
             (Unset, None, true, policy(On, [7]), None),
-            (
-                Unset,
-                Some("TLS is off"),
-                false,
-                policy(Unset, []),
-                Some("because TLS is off"),
-            ),
             (On, None, false, policy(Unset, [7]), Some("without 1 of")),
-            (Off, None, false, policy(Unset, [7]), Some("turned off")),
         ] {
             let target = Target {
                 policy: policy(current, []),
@@ -372,12 +391,53 @@ mod tests {
             };
             let Access {
                 policy: taken, warnings, ..
-            } = Access::decide(&policy(On, [0, 7]), &target);
+            } = Access::decide(&policy(On, [0, 7]), &target).unwrap();
             assert_eq!(taken, expected);
             assert!(
                 warning.map_or(warnings.is_empty(), |text| warnings[0].contains(text)),
                 "{warnings:?}"
             );
+        }
+    }
+
+    #[test]
+    fn closed_keys_go_only_into_a_closed_cluster_and_open_ones_do_not_open_it() {
+        let closed = Policy {
+            security: Some(Security {
+                requires_grants: true,
+                ..Security::default()
+            }),
+            ..Policy::default()
+        };
+        for (saved, current, obstacle, expected) in [
+            (
+                policy(On, [7]),
+                policy(Unset, []),
+                Some("TLS is off"),
+                Err("because TLS is off"),
+            ),
+            (
+                closed.clone(),
+                policy(Unset, []),
+                Some("TLS is off"),
+                Err("because TLS is off"),
+            ),
+            (policy(On, [7]), policy(Off, []), None, Err("turned off")),
+            (closed.clone(), policy(Unset, []), None, Ok(On)),
+            (closed.clone(), closed.clone(), None, Ok(Unset)),
+            (policy(Off, [7]), closed, None, Ok(On)),
+            (policy(Off, [7]), policy(Unset, []), None, Ok(Off)),
+        ] {
+            let target = Target {
+                policy: current,
+                reason_to_stay_open: obstacle.map(str::to_owned),
+                ..Target::default()
+            };
+            match (Access::decide(&saved, &target), expected) {
+                (Ok(access), Ok(enforcement)) => assert_eq!(access.policy.enforcement(), enforcement),
+                (Err(error), Err(text)) => assert!(error.to_string().contains(text), "{error}"),
+                (found, _) => panic!("expected {expected:?}, but the outcome is {:?}", found.err()),
+            }
         }
     }
 

@@ -11,7 +11,6 @@ use futures::future::join_all;
 use parking_lot::Mutex;
 use proto::ferrite_backup::backup_store_client::BackupStoreClient;
 use proto::ferrite_backup::{Limits, Span};
-use proto::ferrite_tenant::Enforcement;
 use proto::keyspacepb::KeyspaceMeta;
 use proto::metapb::{PeerRole, Store, StoreState};
 use proto::pdpb;
@@ -111,14 +110,14 @@ pub async fn make(
         )));
     }
     let access = Access::plan(cluster, options, work, &metadata.keyspaces).await?;
-    if let Some(store) = down_stores.first().filter(|_| access.enforces()) {
+    let is_enforced = Tenants::read(cluster).await?.policy.enforces_grants();
+    if let Some(store) = down_stores.first().filter(|_| access.enforces() && !is_enforced) {
         return Err(Error::Grants(format!(
             "enforcement starts only while all stores are up, and store {store} is down"
         )));
     }
     // An interrupted run has restored them before its first checkpoint.
     let etcd = etcd::Changes::plan(cluster, work.etcd.as_ref().filter(|_| resumed_files.is_none())).await?;
-    let is_enforced = Tenants::read(cluster).await?.policy.enforcement() == Enforcement::On;
     let (id, mut known) = (
         work.coverage().keyspace_id,
         existing.keyspaces.iter().chain(&metadata.keyspaces),
@@ -128,7 +127,7 @@ pub async fn make(
             .find(|keyspace| Some(keyspace.id) == id)
             .map(|keyspace| keyspace.name.clone()),
         enforces_grants: is_enforced || access.enforces(),
-        starts_enforcing_grants: access.enforces(),
+        starts_enforcing_grants: access.enforces() && !is_enforced,
         new_grants: access.policy.grants.len(),
         new_quotas: access.policy.keyspaces.len(),
         new_etcd_keys: etcd.added,

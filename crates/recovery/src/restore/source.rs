@@ -35,6 +35,9 @@ pub struct Source {
     pub incomplete: Vec<u32>,
     /// Why `latest` leaves out later changes of some selected keys.
     pub outdated: Option<String>,
+    /// As in [`catalog::Point`].
+    pub dispute: Option<String>,
+    pub omission: Option<String>,
     /// The mark of the backup, if `latest` has chosen it in a directory to which copies of its cluster can write.
     pub unconfirmed: Option<Mark>,
     /// A small file of each location, with which the stores prove that they can read it.
@@ -107,6 +110,8 @@ impl Source {
             unconfirmed: mark_of(&header).copied().filter(|_| is_unconfirmed),
             spans: with_raw_families(&point.keys, &header.spans),
             outdated: point.outdated,
+            dispute: point.dispute,
+            omission: point.omission,
             warnings: point.warnings,
             ..Source::of_chain(chain)
         };
@@ -122,9 +127,7 @@ impl Source {
             .all(|family| source.spans.iter().any(|span| span.family == *family))
         {
             let base = &point.backup;
-            source.warnings.push(format!(
-                "{base} also has a kind of data that the log does not follow, which was not restored"
-            ));
+            source.omission = Some(format!("{base} also has a kind of data that the log does not follow"));
         }
         source.neighbors = point.neighbors;
         Ok(source)
@@ -151,6 +154,8 @@ impl Source {
             neighbors: Vec::new(),
             incomplete: Vec::new(),
             outdated: None,
+            dispute: None,
+            omission: None,
             unconfirmed: None,
             probes: vec![(location.clone(), backup.index_file.clone())],
             prunable: Vec::new(),
@@ -177,6 +182,8 @@ impl Source {
             neighbors: vec![(chain[0].directory.location.join(".."), manifest.cluster_id)],
             incomplete: manifest.incomplete_keyspaces.clone(),
             outdated: None,
+            dispute: None,
+            omission: None,
             unconfirmed: None,
             probes: chain.iter().map(probe).collect(),
             prunable: chain

@@ -75,6 +75,24 @@ impl Work {
             )));
         }
         check_author(cluster, &source).await?;
+        let risks = [
+            (
+                source.dispute.take(),
+                options.allow_disputed,
+                "see `ferrite ctl backup claim --help`, or pass --allow disputed",
+            ),
+            (
+                source.omission.take(),
+                options.allow_partial,
+                "restore that backup without --to-time, or pass --allow partial",
+            ),
+        ];
+        for (risk, is_allowed, advice) in risks {
+            match risk {
+                Some(risk) if !is_allowed => return Err(Error::Infeasible(format!("{risk}; {advice}"))),
+                risk => source.warnings.extend(risk),
+            }
+        }
         let mut selected = options.selection.within(api, &source.spans, &source.metadata.keyspaces)?;
         let excepted = leave_out(cluster, &mut source, &selected, &options.except).await?;
         let removed = select_keyspaces(&mut source, &selected, options)?;

@@ -139,6 +139,8 @@ impl Archive<'_> {
             // Only an operator who has asked for increments pays for them with old versions.
             keep_history: (spec.full_every_ms > 0 && spec.chain_len_max() > 1).then(|| every + INCREMENT_DELAY_MAX.min(every)),
             allow_empty: true,
+            // PD has decided that for the run.
+            allow_unencrypted: true,
             is_log_base: false,
             records_failure: false,
         };

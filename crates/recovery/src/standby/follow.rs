@@ -8,6 +8,7 @@ mod backlog;
 mod host;
 mod lineage;
 mod part;
+mod protection;
 mod replay;
 mod rounds;
 mod start;
@@ -31,6 +32,7 @@ use storage::ApiVersion;
 use self::apply::Applier;
 use self::host::Host;
 pub use self::part::Helper;
+use self::protection::Sides;
 use super::fence::Fence;
 use super::writes::Writes;
 use super::{
@@ -65,6 +67,10 @@ pub struct FollowOptions {
     pub overwrite: bool,
     /// Start even if the source has none of the selected keys.
     pub allow_empty: bool,
+    /// A new standby may have the data of a cluster that encrypts in plain text.
+    pub allow_unencrypted: bool,
+    /// Do without the fence, the grants and the revoked certificates where the role or the target does not allow them.
+    pub allow_unprotected: bool,
 }
 
 /// Creates or resumes a standby, and applies the source's changes to it.
@@ -99,6 +105,7 @@ struct Group<'a> {
     /// The target has lost all access that the source had taken away by this timestamp. Zero before the first copy of the tenants.
     tenants_ts: Cell<Ts>,
     tenants: tenants::Shared,
+    sides: Sides,
     /// The job of the last route is stored. A promotion before that would miss its keys.
     have_all_begun: Cell<bool>,
     /// The number of routes that are being followed.
@@ -175,6 +182,7 @@ impl Follower<'_> {
             notify,
             tenants_ts: Cell::default(),
             tenants: tenants::Shared::default(),
+            sides: Box::pin(Sides::read(route, options)).await?,
             have_all_begun: Cell::new(false),
             following: tokio::sync::watch::Sender::new(routes.len()),
             crew,

@@ -57,6 +57,14 @@ impl Promotion<'_> {
         working.map_or(Ok(()), |primary| Err(Error::SourceWorks { primary }))
     }
 
+    /// Fails if only a comparison can prove a standby's data, and there was none at its recovery point. Changes nothing.
+    pub async fn check_compared(&self) -> Result<()> {
+        let cluster = self.target.connect().await?;
+        let standbys = select(&cluster, self.ids, keyspace_id(self.target, &cluster).await?, &|_| {}).await?;
+        let unproved = standbys.into_iter().find(|standby| lacks_comparison(&standby.state));
+        unproved.map_or(Ok(()), |Standby { keys, .. }| Err(Error::NotCompared { keys }))
+    }
+
     /// Returns each standby with the number of keys that [`Promotion::run`] would undo, if they can be counted. Changes nothing.
     pub async fn preview(&self) -> Result<Vec<(Standby, Option<u64>)>> {
         let (cluster, mut previews) = (self.target.connect().await?, Vec::new());
@@ -372,4 +380,31 @@ async fn connect(site: &Site, cluster: &Cluster, span: &Span) -> Result<(Dataset
     let target = super::connect(site, cluster.api(), &keys, span.family() == Family::Txn).await?;
     target.read_recovery_points();
     Ok((target, keys.range))
+}
+
+fn lacks_comparison(state: &StandbyCheckpoint) -> bool {
+    state.link.as_ref().is_some_and(|link| link.is_tikv) && state.compared_ts != state.source_ts
+}
+
+#[cfg(test)]
+mod tests {
+    use proto::ferrite_backup::StandbyLink;
+
+    use super::*;
+
+    #[test]
+    fn only_a_standby_of_tikv_needs_a_comparison_at_its_point() {
+        for (is_tikv, compared_ts, expected) in [(true, 0, true), (true, 8, true), (true, 9, false), (false, 0, false)] {
+            let state = StandbyCheckpoint {
+                link: Some(StandbyLink {
+                    is_tikv,
+                    ..StandbyLink::default()
+                }),
+                source_ts: 9,
+                compared_ts,
+                ..StandbyCheckpoint::default()
+            };
+            assert_eq!(lacks_comparison(&state), expected, "{is_tikv} {compared_ts}");
+        }
+    }
 }

@@ -26,11 +26,12 @@ use proto::ferrite_backup::{Family, Span, StandbyCheckpoint, StandbyLink};
 use super::{Standby, begun_jobs, fence, promote, safe_point_name, schedules, switchover_job, target_hold, whole};
 use crate::breaks::Holder;
 use crate::lease::{self, Lease};
-use crate::tenants::Tenants;
+use crate::tenants::{self, Tenants};
 use crate::transfer::origin::Origin;
 use crate::transfer::standby_job::{final_ts, latest_checkpoint};
 use crate::transfer::{Client, Context, Dataset, Error, Notice, Notify, Result, keyspace_id};
 use crate::{Cluster, Selection, Site, breaks, migrate};
+use storage::ApiVersion;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// A working follower catches up sooner.
@@ -43,6 +44,8 @@ pub struct Switchover<'a> {
     pub target: &'a Site,
     /// The jobs of the standbys. Empty selects every standby of the source.
     pub ids: &'a [String],
+    /// Proceeds although the source has raw or transactional keys in the same range that no standby covers.
+    pub allow_partial: bool,
     /// How long a standby may take to catch up, before and after the source is fenced.
     pub wait: Duration,
     pub notify: Notify<'a>,
@@ -191,7 +194,29 @@ impl Session<'_> {
             }
             parts.push(part);
         }
+        if !self.job.allow_partial {
+            self.check_both_kinds(&parts).await?;
+        }
         Ok(parts)
+    }
+
+    /// Fails if an application would leave its other kind of keys behind, and open to writes.
+    async fn check_both_kinds(&self, parts: &[Part]) -> Result<()> {
+        let roles = lease::roles(&self.source).await?;
+        let fenced = roles.entries().iter().map(|entry| entry.span.clone());
+        let covered = Vec::from_iter(parts.iter().map(Part::source_span).chain(fenced));
+        for part in parts.iter().filter(|part| !part.link.is_whole_cluster) {
+            let other = Selection::client_span(part.from.keyspace_id, &part.range, !part.from.is_txn());
+            let has_both = self.source.api() != ApiVersion::V1Ttl;
+            if has_both && tenants::has_data(&self.source, &backup::span::outside(&other, &covered)).await? {
+                let flag = if part.from.is_txn() { "raw" } else { "txn" };
+                return Err(Error::OtherKindStays {
+                    id: part.id.clone(),
+                    flag,
+                });
+            }
+        }
+        Ok(())
     }
 
     async fn connect(&self, span: &Span, state: &StandbyCheckpoint) -> Result<Part> {

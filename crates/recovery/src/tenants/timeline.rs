@@ -87,6 +87,7 @@ impl Timeline {
             cluster_id: cluster.id(),
             events_after_ts: Some(self.head.unwrap_or(first).0),
             has_state: self.head.is_some(),
+            surveys_nodes: false,
         };
         async move {
             let read_ts = cluster.timestamp().await?;

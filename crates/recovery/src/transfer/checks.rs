@@ -1,12 +1,15 @@
 //! What a migration and a standby check before they write.
 
+use backup::span;
 use bytes::Bytes;
 use client::KeyRange;
 use futures::TryStreamExt;
+use proto::ferrite_backup::{Family, Span};
 
 use super::source::Source;
 use super::{Context, Dataset, Error, Result, TtlPolicy, api_version};
 use crate::text::excerpt;
+use crate::{Selection, tenants};
 
 /// Fails if both sides are the same, or if the source lacks its keyspace.
 pub(crate) async fn check_pair(from: &Dataset, to: &Dataset, range: &KeyRange) -> Result<()> {
@@ -29,6 +32,7 @@ pub(crate) async fn check_source(source: &Source<'_>, to: &Dataset, range: &KeyR
     if source.reads_ttl && to.supports_ttl().await? == Some(false) {
         return Err(Error::NoRawTtl);
     }
+    check_raw_families(source.cluster, range).await?;
     if to.is_txn() && to.pd().is_tikv() && !source.cluster.pd().is_tikv() {
         let mut records = source.scan(range.clone());
         while let Some(record) = records.try_next().await.context("read the source")? {
@@ -51,6 +55,20 @@ pub(crate) async fn check_source(source: &Source<'_>, to: &Dataset, range: &KeyR
         return Err(Error::EmptySource);
     }
     Ok(())
+}
+
+/// Fails if a copy of raw keys would leave some out. Only API V1 has the other column families, and only an admin can look.
+pub(crate) async fn check_raw_families(from: &Dataset, range: &KeyRange) -> Result<()> {
+    if from.is_txn() || from.keyspace_id.is_some() || from.has_all_keyspaces || from.pd().is_tikv() {
+        return Ok(());
+    }
+    let Span { start, end, .. } = Selection::client_span(None, range, false);
+    let others = [Family::RawLock, Family::RawWrite].map(|family| span::new_span(family, start.clone(), end.clone()));
+    match tenants::has_data(&from.connections, &others).await.map_err(Error::from) {
+        Ok(true) => Err(Error::OtherRawFamilies),
+        Err(error) if !error.is_denied() => Err(error),
+        Ok(false) | Err(_) => Ok(()),
+    }
 }
 
 pub(crate) async fn first_key(target: &Dataset, range: &KeyRange) -> Result<Option<Bytes>> {

@@ -95,6 +95,8 @@ pub enum Error {
     NoTxnTtl { key: String },
     #[error("the source has no data in this range: check --txn, --from-keyspace and the key range, or pass --allow-empty")]
     EmptySource,
+    #[error("the source has raw keys in the column families `lock` or `write`, which only a backup copies")]
+    OtherRawFamilies,
     #[error("only API V2 has keyspaces; omit --keyspace")]
     NoKeyspaces,
     #[error(
@@ -114,6 +116,20 @@ pub enum Error {
     KeysOutsideKeyspaces,
     #[error("the standby's write fence is incomplete; run this command once with the admin role in the target")]
     IncompleteFence,
+    #[error(
+        "without the admin role in the {cluster}, the standby gets no grants or revoked certificates, and may lose other \
+         clients' writes; use an admin's profile, or pass --allow-unprotected"
+    )]
+    NoAdminRole { cluster: &'static str },
+    #[error("TiKV cannot reject other clients, whose writes the standby may lose; to accept that, pass --allow-unprotected")]
+    TikvTarget,
+    #[error("the source encrypts its data, but {node} may not; see docs/operate/encrypt.md, or pass --allow-unencrypted")]
+    PlainTarget { node: String },
+    #[error(
+        "{}; run `ferrite ctl grants on` here, or pass --skip-grants",
+        crate::tenants::exposure(reason)
+    )]
+    OpenTarget { reason: String },
     #[error("the feed has ended")]
     FeedEnded,
     #[error(
@@ -193,7 +209,18 @@ pub enum Error {
     )]
     PointDestroyed { cause: Cause, keys: Coverage },
 
+    #[error(
+        "TiKV's feed omits some changes, and the standby of {keys} was not compared at its recovery point; start and stop its \
+         follower, or pass --allow-uncompared"
+    )]
+    NotCompared { keys: Coverage },
+
     // Switchovers.
+    #[error(
+        "the source also has {flag} keys in the range of standby {id}, which would stay behind; follow them with --{flag}, or \
+         name the jobs to switch over"
+    )]
+    OtherKindStays { id: String, flag: &'static str },
     #[error(
         "the switchover is unfinished unless another command has finished it, and the source may reject writes; repeat the \
          command, or see docs/operate/switch-over.md"
@@ -269,6 +296,7 @@ impl Error {
             | Error::Job(_)
             | Error::Unready(_)
             | Error::Helper(_)
+            | Error::OpenTarget { .. }
             | Error::Recopy(_)) => chain(root).to_string(),
             _ => SEE_OUTPUT.to_owned(),
         }

@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use backup::retry::{Limit, Retry};
 use base::Ts;
-use base::log::chain;
 use client::KeyRange;
 
 use super::origin::Origin;
@@ -56,12 +55,7 @@ pub async fn export(
     let totals = RETRY
         .run(attempt, |error| error.is_snapshot_broken() && !has_written.get())
         .await?;
-    match origin.check_since(source.ts).await {
-        // The stores reject the reads of a snapshot that has changed.
-        Err(error) if from.is_txn() => notify(Notice::ExportIncomplete {
-            error: chain(&error).to_string(),
-        }),
-        checked => checked.context("the exported data may be wrong; repeat the command")?,
-    }
+    let checked = origin.check_since(source.ts).await;
+    checked.context("the exported data may be wrong; repeat the command")?;
     Ok((totals, from.is_txn().then_some(source.ts)))
 }

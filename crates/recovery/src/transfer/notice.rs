@@ -34,9 +34,6 @@ pub enum Notice {
     StaleExport {
         time: String,
     },
-    ExportIncomplete {
-        error: String,
-    },
 
     // Standbys.
     Overwriting {
@@ -79,9 +76,8 @@ pub enum Notice {
         is_txn: bool,
         parts: usize,
     },
-    GrantsSkipped,
     GrantsNotEnforced {
-        warning: String,
+        reason: String,
     },
 
     // Promotions and switchovers.
@@ -136,7 +132,6 @@ impl fmt::Display for Notice {
             ),
             Notice::ResumingMigration { path } => write!(f, "resuming from {path}"),
             Notice::StaleExport { time } => write!(f, "the export has the data of {time}"),
-            Notice::ExportIncomplete { error } => write!(f, "warning: the export may be incomplete: {error}"),
             Notice::Overwriting { deleted, overwritten } => write!(
                 f,
                 "warning: following the source deletes {deleted} keys that only the target has, and overwrites {overwritten} \
@@ -176,12 +171,11 @@ impl fmt::Display for Notice {
                 write!(f, "divided the {data} keys among {parts} processes")
             }
             Notice::Following => write!(f, "following the source; see `ferrite ctl standby status`"),
-            Notice::GrantsSkipped => write!(
+            Notice::GrantsNotEnforced { reason } => write!(
                 f,
-                "warning: the standby gets no grants, quotas or revoked certificates, because that requires the admin role \
-                 in both clusters"
+                "warning: {}; this stops the standby once its upgrade is finished",
+                crate::tenants::exposure(reason)
             ),
-            Notice::GrantsNotEnforced { warning } => write!(f, "warning: {warning}"),
             Notice::NotCounted { error } => write!(f, "warning: {error}"),
             Notice::SourceGcHeld { name } => write!(
                 f,

@@ -69,6 +69,7 @@ impl Member {
             settings_if_new: None,
             split_keys_if_new: Default::default(),
             level_if_new: base::ClusterLevel::default(),
+            requires_grants_if_new: false,
             merge_after,
             timings: base::Timings::DEFAULT,
         };

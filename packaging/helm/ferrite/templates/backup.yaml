@@ -15,10 +15,16 @@ volumeMounts: {{- include "ferrite.mounts" . | nindent 2 }}
 
 {{- if .Values.backup.schedule }}
 {{- $url := required "backup.schedule requires backup.url" .Values.backup.url }}
+{{- if regexMatch "[?&][a-z_-]*(key|token)=" $url }}
+{{- fail "backup.url goes into the CronJob; put credentials into the Secret backup.secretName" }}
+{{- end }}
 {{- $keyFlag := "" }}
+{{- $plainFlag := "" }}
 {{- if .Values.backup.keySecretName }}
 {{- $keyFlag = ", --encryption-key-file, /run/ferrite/backup-key/backup.key" }}
-{{- else if not .Values.backup.allowUnencrypted }}
+{{- else if .Values.backup.allowUnencrypted }}
+{{- $plainFlag = ", --allow-unencrypted" }}
+{{- else }}
 {{- $options := include "ferrite.options" .Values.config | fromJson }}
 {{- if ne (dig "security.encryption.master-key.type" "plaintext" $options) "plaintext" }}
 {{- fail "the master key does not encrypt backups; set backup.keySecretName, or backup.allowUnencrypted=true" }}
@@ -55,7 +61,7 @@ spec:
           {{ ternary "containers" "initContainers" (empty .Values.backup.keep) }}:
             - name: create
               command: [ferrite, ctl, backup, create, --allow-empty, --allow-existing,
-                --to, {{ quote $target }}{{ $keyFlag }}]
+                --to, {{ quote $target }}{{ $keyFlag }}{{ $plainFlag }}]
               {{- include "ferrite.backupContainer" . | nindent 14 }}
           {{- if .Values.backup.keep }}
           containers:

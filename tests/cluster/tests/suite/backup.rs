@@ -17,6 +17,7 @@ mod keyspaces;
 mod kills;
 mod leases;
 mod log_recovery;
+mod omissions;
 mod oracle;
 mod plan;
 mod point_in_time;

@@ -25,6 +25,9 @@ async fn mutual_tls() {
     let [ca, cert, key] = [&server.ca, &server.cert, &server.key].map(|path| path.to_str().unwrap());
     let cluster = Cluster::three(&["--ca-path", ca, "--cert-path", cert, "--key-path", key]);
     cluster.must_be_replicated();
+    for prefix in ["ours", "theirs", "a", "b"] {
+        cluster.must_run(&format!("grants add application write --prefix {prefix}"));
+    }
     let endpoints = cluster.endpoints();
     let options = ClientOptions {
         tls: Some(application.client_options()),

@@ -41,7 +41,8 @@ pub struct Sst {
     pub deleted_bytes: AtomicU64,
     /// This file's tombstones were added to the `deleted_bytes` of older files.
     pub has_counted_deletes: AtomicBool,
-    /// The file waits for a rewrite: it has an old format or compression, or a blob file has values of a deleted range.
+    /// The file waits for a rewrite: it has an old format or compression, it must be encrypted, or a blob file has values of a
+    /// deleted range.
     pub is_outdated: AtomicBool,
     pub blobs: Blobs,
     /// The uncompressed size of the keys and values, if this is a readable blob file. Otherwise 0.

@@ -91,12 +91,16 @@ fn only_the_retired_node_erases_its_secrets() {
     site.retire("db-2").unwrap();
     site.must_reject("ours/db-2.bundle", "this node is db-1");
 
+    let config = site.read("node/etc/ferrite/ferrite.toml");
+    site.write("node/etc/ferrite/ferrite.toml", &config.replace("master.key", "master-2.key"));
+    site.write("node/etc/ferrite/master-2.key", "rotated");
     site.retire("db-1").unwrap();
     for _ in 0..2 {
         site.install("db-1");
         let left = Vec::from_iter(site.installed().into_keys().map(|path| path.file_name().unwrap().to_owned()));
         assert_eq!(left, [AGENT_CONFIG, CA, "db-1.pem", SERVER_CONFIG, RECORD]);
     }
+    site.write("node/etc/ferrite/ferrite.toml", &config);
     site.must_reject("before", "older");
     site.write("retirement", &site.read("ours/db-1.bundle"));
     site.renew("db-1");
@@ -148,12 +152,14 @@ fn a_renamed_host_keeps_its_zone_its_member_and_its_further_names() {
 }
 
 #[test]
-fn a_plan_of_an_earlier_release_keeps_its_keys_and_requires_no_grants() {
+fn a_plan_of_the_previous_release_keeps_requiring_grants() {
     let site = Site::new();
-    let released = site.read(PLAN).replace("require-grants = true\n", "");
+    let released = site
+        .read(PLAN)
+        .replacen("api-version", "require-grants = true\napi-version", 1);
     site.write(PLAN, &released);
     site.renew("");
-    assert!(!site.config("node").server.require_grants && site.read(PLAN) == released);
+    assert!(site.config("node").server.require_grants && site.read(PLAN).contains("require-grants = true"));
     site.run("create --dir @/standby s1 --standby-of @/ours").unwrap();
     assert!(!site.read("standby/s1.bundle").contains("require-grants"));
 }

@@ -14,13 +14,12 @@ use pd::{Handle, MemberId, State};
 use pd_server::peers::Peers;
 use pd_server::peers::relocate::Plan;
 use proto::ferrite_pd::Member;
-use proto::ferrite_tenant::Enforcement;
 
 use super::{bootstrap_mode, copy, earlier_cluster, floor, initial_identity, initial_log, relocate, serve_peers};
 use crate::config::{Config, strip_scheme};
 use crate::encryption::Encryption;
 use crate::failure::Failure;
-use crate::node::{advertised_address, blocking, checked, random_id};
+use crate::node::{advertised_address, blocking, checked, newcomer, random_id};
 
 /// The sockets of a member, bound but not yet serving.
 pub struct PdPorts {
@@ -79,6 +78,9 @@ impl PreparedPd {
         };
         let stored = peek(dir, encryption).await?;
         let mut state = pd::recovery::state(&stored)?;
+        if state.cluster.is_some() {
+            security.tenants.assume(&state.tenants);
+        }
         let me = Member {
             id: stored.identity.member.0,
             name: config.pd.member_name(&peer_address),
@@ -90,11 +92,11 @@ impl PreparedPd {
         if plan == Some(Plan::Found) {
             state.unconfirmed_stores = state.stores.keys().copied().collect();
         }
-        if state.tenants.enforcement() == Enforcement::On {
-            security.tenants.assume_enforced();
-        }
         kv_server::tasks::tenants::check_can_enforce(&security.tenants)?;
         let identity = initial_identity(config, &stored);
+        if !state.cluster.is_some() && earlier_cluster(config, dir, encryption).await?.is_none() {
+            newcomer::check_founder(config)?;
+        }
         // A member that leaves its group after a move has no peers there, and the new group's members are checked when it joins.
         if state.cluster.is_some() && state.level < ClusterLevel::OLDEST && plan.is_none_or(|plan| plan == Plan::Stay) {
             let waiter = floor::Waiter {

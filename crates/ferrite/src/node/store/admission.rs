@@ -3,6 +3,8 @@
 //! Every reason to reject a store belongs in [`check`]. PD applies its own rules again when the store registers, which matters
 //! only if the cluster has changed in between.
 
+use std::sync::Arc;
+
 use anyhow::Context;
 use base::{ClusterId, ClusterLevel, StoreId};
 use bytes::Bytes;
@@ -11,13 +13,14 @@ use kv_server::tasks::tenants::check_can_enforce;
 use net::security::Security;
 use pd::state::{check_conflicts, is_tombstone};
 use proto::API_LABEL;
-use proto::ferrite_tenant::{Enforcement, SyncRequest};
+use proto::ferrite_tenant::{Enforcement, Policy};
 use proto::metapb::Store;
 
 use super::prepared::PreparedStore;
 use super::{duplicate, registration};
 use crate::config::{ApiVersion, Config};
 use crate::failure::Failure;
+use crate::node::newcomer;
 use crate::node::pd::floor;
 
 /// What PD knows about a cluster, as far as it concerns the admission of one store.
@@ -34,7 +37,7 @@ pub struct ClusterView {
     pub(super) stores: Vec<Store>,
     /// A store that holds data of the cluster, and so has its API version.
     api_witness: Option<Store>,
-    enforcement: Enforcement,
+    policy: Arc<Policy>,
 }
 
 impl ClusterView {
@@ -55,17 +58,7 @@ impl ClusterView {
         if !is_bootstrapped.context("check whether the cluster is bootstrapped")? {
             return Ok(view);
         }
-        let mut request = SyncRequest {
-            cluster_id: view.cluster.0,
-            store_id: id.map_or(0, |id| id.0),
-            ..SyncRequest::default()
-        };
-        let grants = link.sync_tenants(&mut request, deadline()).await;
-        view.enforcement = grants
-            .context("get the grants from PD")?
-            .policy
-            .unwrap_or_default()
-            .enforcement();
+        view.policy = newcomer::ask_policy(link, id.map_or(0, |id| id.0)).await?.into();
         view.stores = link.stores(deadline()).await.context("list the stores")?;
         if let Some(id) = id.filter(|id| view.store(*id).is_none()) {
             view.is_removed = is_removed(link, id).await.context("look up the store")?;
@@ -110,7 +103,7 @@ impl ClusterView {
                 .collect(),
             is_under_tikv_pd: false,
             api_witness: first_peer.and_then(|peer| state.stores.get(&StoreId(peer.store_id))).cloned(),
-            enforcement: state.tenants.enforcement(),
+            policy: state.tenants.clone(),
         }
     }
 
@@ -156,10 +149,10 @@ impl ClusterView {
     }
 
     fn check_grants(&self, security: &Security) -> anyhow::Result<()> {
-        if self.enforcement == Enforcement::Off || security.tenants.obstacle().is_none() {
+        if self.policy.enforcement() == Enforcement::Off || security.tenants.obstacle().is_none() {
             return Ok(());
         }
-        if self.enforcement == Enforcement::On {
+        if security.tenants.is_closed_by(&self.policy) {
             security.tenants.assume_enforced();
         }
         check_can_enforce(&security.tenants)
@@ -190,6 +183,9 @@ pub async fn check(config: &Config, security: &Security, store: &PreparedStore, 
     view.check_api_version(id, config.server.api_version)?;
     let meta = registration::meta(config, id, &store.address);
     view.check_registration(&meta).context(registration::ACTION)?;
+    if store.identity.is_none() {
+        newcomer::check_key(config, &view.policy)?;
+    }
     view.check_grants(security)
 }
 

@@ -38,7 +38,7 @@ impl Backups {
             raw: requests.raw.clone(),
             txn: requests.txn.clone(),
         }));
-        let leader = raft.clone();
+        let (leader, tenants) = (raft.clone(), base.security.tenants.clone());
         let (measured, disk, capacity) = (raft.clone(), base.disk.files.clone(), config.server.capacity);
         let service = BackupService::new(backup::store::Parts {
             config: config.backup.clone(),
@@ -58,6 +58,7 @@ impl Backups {
             download_cache: config.memory_budgets().downloads,
             scratch_dir: config.server.data_dir.join("store"),
             dialer: base.security.dialer.clone(),
+            requires_encryption: Box::new(move || tenants.rules().policy().requires_encryption()),
             store_address: kv_server::adapters::backups::store_address(base.pd.link.clone()),
         });
         Backups {

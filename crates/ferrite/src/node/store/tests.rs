@@ -22,7 +22,7 @@ async fn start(dir: &Path, pd: &Listener, api: ApiVersion) -> StoreNode {
     (config.server.role, config.server.api_version) = (Role::Store, api);
     config.server.data_dir = dir.to_owned();
     config.server.disk_reserve = base::ByteSize::mib(1);
-    let security = Security::open(&config.security).unwrap();
+    let security = Security::open(&config.security, true).unwrap();
     let status = Status::new(&config, &security, [STORE]);
     let port = listen::bind(([127, 0, 0, 1], 0).into(), "--addr").unwrap();
     let prepared = PreparedStore::new(&config, dir, port, &status.encryption).await.unwrap();

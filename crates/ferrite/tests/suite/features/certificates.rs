@@ -133,10 +133,12 @@ fn a_node_keeps_its_certificate_and_must_not_stop_while_a_file_is_wrong() {
             .output();
         String::from_utf8(output.unwrap().stdout).unwrap()
     };
+    ferrite(&dir, "ctl security certificates stranger", 0);
     // The second certificate is from the right CA, but has no peer's name.
     for (source, reason) in [
         ("other/node", "signed by another CA"),
-        ("certificates/shop", "peer-allowed-cn"),
+        ("certificates/stranger", "peer-allowed-cn"),
+        ("certificates/shop", "cannot authenticate a server"),
     ] {
         for ending in ["pem", "key"] {
             let [from, to] = [source, "certificates/node"].map(|name| dir.path().join(name).with_extension(ending));
@@ -277,7 +279,7 @@ fn the_agent_takes_only_a_renewal_that_the_cluster_accepts() {
 
     // This certificate is valid, but lacks the admin role.
     renew_as("stranger");
-    cluster.must_run("backup schedule create daily --to here --every 24h --keep 14d");
+    cluster.must_run("backup schedule create daily --to here --every 24h --keep 14d --allow-unencrypted");
     await_log("wrote and verified");
     await_log("keeping the previous ones");
     assert!(!agent.log().contains("reloaded"), "{}", agent.log());

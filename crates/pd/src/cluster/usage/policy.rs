@@ -43,6 +43,7 @@ impl History {
                 keyspaces,
                 revocations: revocation::missing(&old.revocations, &new.revocations),
                 has_only_revocations: new.has_only_revocations,
+                security: new.security.clone(),
             }),
             grants_start: of_grants.start as u32,
             grants_end: of_grants.end as u32,
@@ -77,7 +78,7 @@ pub fn apply(mut policy: Policy, edits: Vec<PolicyEdit>) -> Option<Policy> {
     for edit in edits {
         let inserted = edit.inserted.filter(|_| edit.from_version == policy.version)?;
         (policy.version, policy.enforcement) = (inserted.version, inserted.enforcement);
-        policy.has_only_revocations = inserted.has_only_revocations;
+        (policy.has_only_revocations, policy.security) = (inserted.has_only_revocations, inserted.security);
         revocation::merge(&mut policy.revocations, &inserted.revocations);
         splice(&mut policy.grants, edit.grants_start..edit.grants_end, inserted.grants)?;
         splice(

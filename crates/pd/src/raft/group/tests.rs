@@ -89,6 +89,7 @@ impl Cluster {
             settings_if_new: None,
             split_keys_if_new: Default::default(),
             level_if_new: ClusterLevel::OLDEST,
+            requires_grants_if_new: false,
             merge_after: Duration::ZERO,
             timings: base::Timings::DEFAULT,
         };

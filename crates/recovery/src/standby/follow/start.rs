@@ -13,7 +13,7 @@ use crate::injected_bugs::{self, Bug};
 use crate::lease;
 use crate::standby::losses::Losses;
 use crate::standby::{Route, safe_point_name, source_clock};
-use crate::transfer::checks::check_source;
+use crate::transfer::checks::{check_raw_families, check_source};
 use crate::transfer::origin::{Origin, Snapshot};
 use crate::transfer::source::Source;
 use crate::transfer::standby_job::is_standby;
@@ -30,9 +30,10 @@ impl Group<'_> {
                 new.extend(route.find_checkpoint(&jobs).is_none().then_some(route));
             }
         }
-        tenants::check_keyspaces(self).await?;
+        tenants::check_keyspaces(self)?;
         for route in new {
             check_no_other_standby(lease::unfinished(self.connections, std::slice::from_ref(&route.span)).await?)?;
+            check_raw_families(&route.from, &route.range).await?;
             if !self.options.overwrite {
                 // Otherwise the error would advise overwriting a primary with its own standby.
                 if !injected_bugs::on(Bug::SwapIsNotNoticed) {
@@ -88,6 +89,7 @@ impl Session<'_> {
             endpoints: self.group.source.endpoints.clone(),
             is_whole_cluster: self.group.options.is_all(),
             skips_grants: self.group.options.skip_grants,
+            is_tikv: self.route.from.pd().is_tikv(),
         };
         self.update(|state| state.link = Some(link));
         self.lease.set_gc_barrier(safe_point_name(&self.state.borrow()));
@@ -97,6 +99,10 @@ impl Session<'_> {
     async fn create(&self, successor: Option<StandbyCheckpoint>, superseded: &[Job]) -> Result<()> {
         let Group { options, notify, .. } = *self.group;
         let Route { from, to, range, .. } = self.route;
+        // The old primary of a switchover has had the data before.
+        if self.group.is_first(self.route) && successor.is_none() {
+            Box::pin(self.group.sides.check_new(self.route, options)).await?;
+        }
         Origin::new(to, range).check_no_open_restore().await?;
         let (mut source, now) = (Source::new(from, options.ttl).await?, to.pd().timestamp().await?);
         self.update(|state| {

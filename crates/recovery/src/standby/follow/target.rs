@@ -88,6 +88,9 @@ impl Session<'_> {
     /// Each call has a new owner, so the writes of an abandoned attempt are rejected too.
     async fn take_fence(&self) -> Result<()> {
         let fence = fence::take_or_share(self.connections, &self.route.to, &self.route.span, self.lease).await?;
+        if fence == Fence::Denied && !self.group.options.allow_unprotected {
+            return Err(Error::NoAdminRole { cluster: "target" });
+        }
         let remedy = match (self.fence.replace(Some(fence)), fence) {
             (Some(earlier), _) if earlier == fence => return Ok(()),
             (None, Fence::Held) => return Ok(()),

@@ -30,13 +30,14 @@ use proto::ferrite_tenant::{Edit, Policy};
 use tokio::sync::Notify;
 
 use self::plan::Plan;
+pub(super) use self::plan::reason_to_stay_open;
 pub(super) use self::raw::Destructions;
 use super::{GRANTS_POLL_INTERVAL, Group, Session};
 use crate::Connections;
 use crate::follower::PROGRESS_INTERVAL;
 use crate::injected_bugs::{self, Bug};
-use crate::tenants::{self, Tenants, Timeline};
-use crate::transfer::{Context, Error, Notice, Result};
+use crate::tenants::{self, Timeline};
+use crate::transfer::{Context, Error, Result};
 
 /// The pause between two reads is this multiple of their duration, up to the following limit.
 const PAUSE_FACTOR: u32 = 10;
@@ -98,15 +99,17 @@ pub(super) struct Copier<'a> {
     waiting: Option<Point>,
     /// The changes of both timelines, and the last event that the raw keys had reached, when the target was last compared.
     compared: Option<(u64, u64, Ts)>,
-    /// The operator has been warned that the target enforces no grants.
+    /// The target enforces no grants, and its upgrade is unfinished.
     is_open: bool,
     pause: Duration,
 }
 
-/// Fails if the target of a whole cluster cannot take the source's keyspaces, or if the command lacks the admin role.
-pub(super) async fn check_keyspaces(group: &Group<'_>) -> Result<()> {
-    let source = Tenants::read(&Connections::new(group.routes[0].from.pd())).await?;
-    changes::check_keyspaces(&source, &Tenants::read(group.connections).await?)
+/// Fails if the target of a whole cluster cannot take the source's keyspaces.
+pub(super) fn check_keyspaces(group: &Group<'_>) -> Result<()> {
+    match (&group.sides.source, &group.sides.target) {
+        (Some(source), Some(target)) => changes::check_keyspaces(source, target),
+        _ => Err(backup::Error::Unsupported("a standby of a whole cluster with TiKV").into()),
+    }
 }
 
 impl Shared {
@@ -167,10 +170,9 @@ impl Session<'_> {
             let Err(error) = Box::pin(copier.begin()).await else {
                 return Ok(Some(copier));
             };
-            if options.is_all() || !error.is_denied() {
+            if options.is_all() || !options.allow_unprotected || !error.is_denied() {
                 return Err(error);
             }
-            self.notify(Notice::GrantsSkipped);
         }
         tenants_ts.set(Ts::MAX);
         Ok(None)

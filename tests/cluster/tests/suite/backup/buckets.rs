@@ -106,6 +106,10 @@ async fn the_policies_of_the_manual_are_sufficient_and_minimal() {
     let (seen, target) = (enforce(&s3, 1), Cluster::one(&[]));
     must_succeed(&target, &["restore", "--from", &s3.url(SECRET), "--to-time", "latest"]);
     Clients::of(&target).await.must_both_be(&[("key", "2")]).await;
+    // Nothing can keep a prune from deleting the backup, so this restore must not delete the only other copy.
+    let again = ["restore", "--from", &s3.url(SECRET), "--to-time", "latest", "--yes"];
+    must_fail(&target, &again, 2, "--allow unmarked");
+    must_succeed(&target, &[&again[..], &["--allow", "unmarked"]].concat());
     let (unused, denied) = &*seen.lock().unwrap();
     assert!(
         unused.is_empty() && denied.iter().all(|line| line.contains("_RESTORING_")),

@@ -2,7 +2,7 @@
 
 use tls::authority::{Authority, Files};
 
-use super::follower::{migrate, must_stop};
+use super::follower::must_stop;
 use super::*;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
@@ -15,7 +15,8 @@ async fn a_client_runs_a_standby_but_cannot_promote_flash_back_or_back_up() {
     });
     let [db, app] = [&db, &app].map(|[ca, cert, key]| ["--ca-path", ca, "--cert-path", cert, "--key-path", key]);
     let config = dir.at("ferrite.toml");
-    std::fs::write(&config, "[security]\npeer-allowed-cn = ['db']\nadmin-allowed-cn = ['db']\n").unwrap();
+    let settings = "[security]\nopen-access = true\npeer-allowed-cn = ['db']\nadmin-allowed-cn = ['db']\n";
+    std::fs::write(&config, settings).unwrap();
     let (source, target) = (Cluster::one(&[]), Cluster::one(&[&db[..], &["--config", &config]].concat()));
     let must_be_denied = |args: &[&str]| must_fail(&target, &[args, &app].concat(), 2, "admin-allowed-cn");
     let jobs = || target.ctl_json(&["job"]);
@@ -28,8 +29,16 @@ async fn a_client_runs_a_standby_but_cannot_promote_flash_back_or_back_up() {
     assert!(target.ctl_json(&["gc"]).iter().all(|row| row["name"].is_null()));
 
     let from = source.endpoints().join(",");
-    let args = [&["--txn", "--follow", "--allow-empty"][..], &app].concat();
-    let follower = Background::ctl(&target, &migrate(&from, &args));
+    let follow = [
+        "standby",
+        "follow",
+        "--from",
+        &from,
+        "--txn",
+        "--allow-empty",
+        "--allow-unprotected",
+    ];
+    let follower = Background::ctl(&target, &[&follow[..], &app].concat());
     wait_until("the standby", async || jobs().iter().any(|job| job["phase"] == "follow")).await;
     must_stop(follower);
     must_be_denied(&["promote", "--yes"]);

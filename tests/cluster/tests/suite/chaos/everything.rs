@@ -242,6 +242,14 @@ impl Run {
             Api::V2(_) => [args, &["--keyspace", "0"]].concat(),
         }
     }
+
+    /// Adds the key of backups, if the cluster is encrypted.
+    fn with_key<'a>(&self, args: &[&'a str]) -> Vec<&'a str> {
+        match self.api {
+            Api::V1 => args.to_vec(),
+            Api::V2(_) => [args, &["--encryption-key-command", "printf %064d 9"]].concat(),
+        }
+    }
 }
 
 /// Everything that uses and checks the cluster during the faults.

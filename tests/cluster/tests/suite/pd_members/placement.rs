@@ -41,6 +41,8 @@ fn placement_rules_determine_replica_and_leader_locations() {
         cluster.restart_with(node, &["--labels", zone]);
     }
     cluster.must_ctl(&["scheduler", "location-labels", "zone"]);
+    // This looks like a query, and must not clear the labels.
+    cluster.new_ctl().line("scheduler location-labels").must_exit(2);
     let (z1, z2, z3) = (zone(&cluster, "z1"), zone(&cluster, "z2"), zone(&cluster, "z3"));
     assert_eq!((z1.len(), z2.len(), z3.len()), (2, 1, 1));
     let one_in_each = |region: &Value| {

@@ -106,14 +106,15 @@ fn an_existing_node_is_encrypted_changes_its_keys_and_is_decrypted() {
     assert!(stderr(&cluster.ctl(&["encryption", "rotate"])).contains("encryption is off"));
 
     keys.configure(&keys.master("a"));
+    for copy in ["store/engine.rocksdb", "pd.before-move.2"] {
+        fs::create_dir(dir.join(copy)).unwrap();
+        let (config, data) = (keys.path("config"), dir.to_str().unwrap());
+        let output = crate::process::run(&["server", "--check-config", "--config", &config, "--data-dir", data]);
+        assert!(!output.status.success() && stderr(&output).contains(copy), "{output:?}");
+        fs::remove_dir(dir.join(copy)).unwrap();
+    }
     restart(&mut cluster);
-    let is_old_plain_text = |row: &Value| row["data_key"] == "plaintext" && row["state"] == "old" && row["bytes"] != 0;
-    WAIT.must_hold("plain text is reported", || {
-        cluster.ctl_json(&["encryption"]).iter().any(is_old_plain_text)
-    });
     let bytes = |cluster: &Cluster, key| cluster.nodes[0].metric(&format!("ferrite_encryption_bytes{{key=\"{key}\"}}"));
-    WAIT.must_hold("the metric shows plain text", || bytes(&cluster, "plaintext") > 0.0);
-    cluster.must_run("compact");
     let first = wait_for_keys(&cluster, |row| row["data_key"] != "plaintext" && row["bytes"] != 0);
     assert_eq!(marked(&dir), [""; 0]);
 

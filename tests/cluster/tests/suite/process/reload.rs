@@ -56,8 +56,8 @@ impl Secured {
 
 fn write_config(dir: &Path, settings: &str) -> PathBuf {
     let (path, Files { ca, cert, key }) = (dir.join("ferrite.toml"), Files::new(dir, "db"));
-    let config =
-        format!("[security]\nca-path = {ca:?}\ncert-path = {cert:?}\nkey-path = {key:?}\npeer-allowed-cn = ['db']\n{settings}");
+    let files = format!("ca-path = {ca:?}\ncert-path = {cert:?}\nkey-path = {key:?}");
+    let config = format!("[security]\n{files}\nopen-access = true\npeer-allowed-cn = ['db']\n{settings}");
     std::fs::write(&path, config).unwrap();
     path
 }
@@ -82,7 +82,7 @@ async fn names_apply_to_open_connections_and_invalid_files_change_nothing() {
 
     let failed = "failed to reload the configuration; keeping the previous settings";
     for (broken, reason) in [
-        ("admin-allowed-cn = ['ops'", "ferrite.toml:6"),
+        ("admin-allowed-cn = ['ops'", "ferrite.toml:7"),
         ("admin-allowed-cn = ['ops']\n[log]\nlevel = 'loud'", "log.level"),
         (
             "admin-allowed-cn = ['ops']\ncert-allowed-cn = ['ops']",

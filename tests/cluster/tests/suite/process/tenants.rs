@@ -2,6 +2,9 @@
 
 mod administration;
 mod agents;
+mod closing;
+mod deployments;
+mod encryption;
 mod entry;
 mod every_rpc;
 mod grants;
@@ -23,8 +26,10 @@ use tonic::transport::Channel;
 
 use crate::process::stderr;
 
-/// The lists of names that grants require.
+/// The names of the nodes and of the admin.
 const NAMES: &str = "[security]\npeer-allowed-cn = ['db']\nadmin-allowed-cn = ['ops']\n";
+/// Like [`NAMES`], for a cluster that is open until its first grant.
+const OPEN: &str = "[security]\npeer-allowed-cn = ['db']\nadmin-allowed-cn = ['ops']\nopen-access = true\n";
 
 /// A cluster with TLS. Its nodes have the certificate `db`.
 struct Secure {
@@ -55,6 +60,13 @@ impl Secure {
         args.extend(["--api-version", api, "--config", &config.display().to_string()].map(str::to_owned));
         let cluster = start(&args.iter().map(String::as_str).collect::<Vec<_>>());
         Secure { cluster, dir }
+    }
+
+    /// Runs `ferrite ctl` as an admin, which must exit with code 2 and mention `reason`.
+    #[track_caller]
+    fn must_refuse(&self, line: &str, reason: &str) {
+        let output = self.new_ctl("ops").line(line).must_exit(2);
+        assert!(stderr(&output).contains(reason), "{line}: {output:?}");
     }
 
     fn config(&self) -> PathBuf {

@@ -32,10 +32,7 @@ fn unusable_tls_files_are_reported_before_startup() {
             "--key-path",
             key,
         ]);
-        let text = stderr(&output);
-        let (warnings, rest): (Vec<_>, Vec<_>) = text.lines().partition(|line| line.contains("-allowed-cn is not set"));
-        assert_eq!(warnings.len(), 2, "{text}");
-        (output.status.code(), rest.join("\n"))
+        (output.status.code(), stderr(&output).trim_end().to_owned())
     };
     assert_eq!(check([&ca, &cert, &key]), (Some(0), "configuration is valid".to_owned()));
     let cases = [
@@ -175,7 +172,7 @@ fn ctl_makes_certificates_for_a_cluster() {
     };
     assert!(make(&["db-1=db-1.example.com,10.0.0.1"]).status.success());
     // Reuse the server's CA to issue a client certificate and to renew the server's. Renewal keeps all host names.
-    let again = make(&["admin", "db-1", "--days", "20"]);
+    let again = make(&["app", "db-1", "--days", "20"]);
     assert!(
         String::from_utf8_lossy(&again.stdout).contains(r#"["db-1","db-1.example.com","10.0.0.1"]"#),
         "{again:?}"
@@ -188,10 +185,10 @@ fn ctl_makes_certificates_for_a_cluster() {
     let mut server = Server::start(&dir.path().join("data"), &flags("db-1").each_ref().map(String::as_str));
     let pd = server.logged("placement driver started", "address");
     server.logged("store started", "address");
-    let admin = flags("admin");
-    let put = ["ctl", "put", "greeting", "hello", "--pd-addr", &pd];
-    let done = run(&[&put[..], &admin.each_ref().map(String::as_str)].concat());
-    assert!(done.status.success(), "{}", stderr(&done));
+    let ctl = |name: &str, line: &str| test_cluster::Ctl::at(&pd).timeout("30s").args(flags(name)).line(line);
+    ctl("app", "put greeting hello").must_exit(2);
+    ctl("db-1", "grant app write --prefix greeting").must_succeed();
+    ctl("app", "put greeting hello").must_succeed();
     server.logged("the TLS certificate expires soon: renew it", "days");
 
     // `ctl` must not create a new CA here, because its certificates would lock out all existing nodes and clients.

@@ -7,6 +7,7 @@ use std::time::Duration;
 use dashboard::Condition::{self, *};
 use rustix::process::Signal;
 use serde_json::Value;
+use test_cluster::Agent;
 use tls::authority::{Authority, Files};
 
 use super::{Outcome, Site};
@@ -19,7 +20,8 @@ cases! {
     long files_of_another_cluster_on_a_stalled_node: FilesInvalid;
     long ca_expiring: CaExpiring;
     long ca_expired: CaExpired;
-    long node_unencrypted_and_master_key_lost: NodeUnencrypted, MasterKeyLost;
+    long node_unencrypted_and_master_key_lost: NodeUnencrypted, ScheduleUnencrypted, EncryptionOptional, MasterKeyLost;
+    long cluster_open: ClusterOpen;
 }
 
 const DAY: Duration = Duration::from_secs(24 * 3600);
@@ -52,6 +54,14 @@ fn secure_site_with_ca(authority: &Authority, third_ca: &str) -> (Site, [Files; 
 fn flags(files: &Files) -> [String; 6] {
     let [ca, cert, key] = [&files.ca, &files.cert, &files.key].map(|file| file.to_str().expect("UTF-8"));
     ["--ca-path", ca, "--cert-path", cert, "--key-path", key].map(String::from)
+}
+
+fn cluster_open() -> Outcome {
+    let (mut site, _) = secure_site(&Authority::new("cluster"));
+    site.ctl(&["grants", "off", "--yes"]);
+    let reason = site.must_report(ClusterOpen, "grants on");
+    site.follow(&reason, "grants on", &[]);
+    site.finish()
 }
 
 fn certificate_expiring() -> Outcome {
@@ -192,6 +202,10 @@ fn write_key(path: &Path, digit: &str) {
 
 fn node_unencrypted_and_master_key_lost() -> Outcome {
     let mut site = Site::start("");
+    let destination = format!("[[destinations]]\nname = 'far'\nurl = {:?}", site.dir().join("far"));
+    let _agent = Agent::start("agent", site.dir(), &site.cluster.endpoints(), &destination).expect("start the agent");
+    site.ctl(&["backup", "schedule", "create", "nightly", "--to", "far", "--every", "1d"]);
+    site.ctl(&["backup", "schedule", "run", "nightly", "--wait"]);
     let key = site.dir().join("master.key");
     write_key(&key, "1");
     let config = format!("[security.encryption]\nmaster-key = {{ type = \"file\", path = {key:?} }}");
@@ -202,6 +216,13 @@ fn node_unencrypted_and_master_key_lost() -> Outcome {
         "Give it a master key in `[security.encryption]`, and restart it",
     );
     (1..3).for_each(|node| site.restart(node, &[]));
+    // The schedule continues while the operator decides.
+    let reason = site.must_report(ScheduleUnencrypted, "--allow-unencrypted");
+    site.retry(&["backup", "schedule", "run", "nightly", "--wait"]);
+    site.follow(&reason, "backup schedule set", &["nightly", "--allow-unencrypted"]);
+    site.ctl(&["security", "encryption", "off", "--yes"]);
+    let reason = site.must_report(EncryptionOptional, "security encryption on");
+    site.follow(&reason, "security encryption on", &[]);
     site.must_be_healthy();
     site.write();
 

@@ -153,7 +153,7 @@ async fn timestamps_come_in_frames(pd: &client::Pd) {
 /// Returns a configuration that allows only the cluster's certificate and one application's.
 fn allowed_names_config() -> tempfile::NamedTempFile {
     let config = tempfile::NamedTempFile::new().expect("a temporary file");
-    let text = "[security]\ncert-allowed-cn = [\"ferrite\", \"application\"]\n";
+    let text = "[security]\nopen-access = true\ncert-allowed-cn = [\"ferrite\", \"application\"]\n";
     std::fs::write(config.path(), text).expect("writes");
     config
 }
@@ -163,7 +163,7 @@ async fn an_application_certificate_cannot_act_as_a_store_or_an_operator() {
     let config = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(
         &config,
-        "[security]\npeer-allowed-cn = [\"ferrite\"]\nadmin-allowed-cn = [\"ops\"]\n",
+        "[security]\nopen-access = true\npeer-allowed-cn = [\"ferrite\"]\nadmin-allowed-cn = [\"ops\"]\n",
     )
     .unwrap();
     let secure = Secure::start(&["--config", config.path().to_str().unwrap()]);

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use backup::policy;
 use base::Ts;
+use base::level::gates;
 use client::KeyRange;
 use proto::ferrite_backup::Span;
 use proto::ferrite_tenant::grant::Scope;
@@ -12,8 +13,9 @@ use proto::keyspacepb::KeyspaceState;
 
 use super::{Copier, Moment, Session, changes};
 use crate::Selection;
-use crate::tenants::{self, Tenants};
-use crate::transfer::{Dataset, Notice, Result};
+use crate::standby::{FollowOptions, Route};
+use crate::tenants::Tenants;
+use crate::transfer::{Dataset, Error, Notice, Result};
 
 /// What the target lacks.
 pub(super) struct Plan {
@@ -68,6 +70,7 @@ impl Copier<'_> {
     ) -> Result<Option<(Policy, Policy)>> {
         let Session { route, group, state, .. } = self.session;
         let enforcement = match &then {
+            _ if source.policy.enforces_grants() && !target.policy.enforces_grants() => Enforcement::On,
             Some(then) => then.enforcement(),
             None if source.policy.enforcement() == Enforcement::On => Enforcement::On,
             None => Enforcement::Unset,
@@ -131,33 +134,25 @@ impl Copier<'_> {
 
     /// Returns the enforcement that the target gets, if the source has the `wanted` one.
     async fn plan_enforcement(&mut self, wanted: Enforcement, target: &Tenants) -> Result<Enforcement> {
-        let (
-            Session {
-                route,
-                group,
-                connections,
-                ..
-            },
-            current,
-        ) = (self.session, target.policy.enforcement());
+        let (Session { route, group, .. }, current) = (self.session, target.policy.enforcement());
         if wanted == current || wanted == Enforcement::Unset || self.is_open {
             return Ok(current);
         }
-        let reason = if current == Enforcement::Unset || group.options.is_all() {
-            target
-                .reason_to_stay_open(connections, &spans(&route.to, &route.range))
-                .await?
-        } else {
-            Some("its grants were turned off".to_owned())
-        };
-        let Some(reason) = reason else { return Ok(wanted) };
-        if wanted == Enforcement::On {
-            self.session.notify(Notice::GrantsNotEnforced {
-                warning: tenants::open_warning(&reason),
-            });
-            self.is_open = true;
+        if target.policy.enforces_grants() && !group.options.is_all() {
+            // Only the source of the whole cluster can open it.
+            return Ok(Enforcement::On);
         }
-        Ok(current)
+        match reason_to_stay_open(target, route, group.options).await? {
+            None => Ok(wanted),
+            Some(_) if wanted == Enforcement::Off => Ok(current),
+            Some(reason) if route.to.pd().cluster_level().await?.has(gates::SECURITY_RECORD) => Err(Error::OpenTarget { reason }),
+            // A schedule cannot skip the grants yet, and the standby must last through the upgrade.
+            Some(reason) => {
+                self.session.notify(Notice::GrantsNotEnforced { reason });
+                self.is_open = true;
+                Ok(current)
+            }
+        }
     }
 
     /// Returns the source's grants and quotas for the followed keys, as the target names them.
@@ -189,6 +184,20 @@ impl Copier<'_> {
         own.keyspaces.retain(|limited| limited.quota.is_some());
         own
     }
+}
+
+/// Returns why a standby must not make its `target` enforce grants.
+pub(in crate::standby::follow) async fn reason_to_stay_open(
+    target: &Tenants,
+    route: &Route,
+    options: &FollowOptions,
+) -> Result<Option<String>> {
+    if target.policy.enforcement() == Enforcement::Off && !options.is_all() {
+        return Ok(Some("its grants were turned off".to_owned()));
+    }
+    Ok(target
+        .reason_to_stay_open(&route.to.connections, &spans(&route.to, &route.range))
+        .await?)
 }
 
 /// A grant covers both kinds of data.

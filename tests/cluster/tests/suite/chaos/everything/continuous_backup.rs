@@ -43,7 +43,7 @@ impl ContinuousBackup {
         let to = run.path(DIRECTORY);
         let args = run.in_keyspace(&["backup", "follow", "--to", &to, "--prefix", self.prefix, "--interval", "1s"]);
         let mut command = Command::new(test_cluster::ferrite());
-        command.args(["ctl", "--pd-addr", &run.endpoints]).args(args);
+        command.args(["ctl", "--pd-addr", &run.endpoints]).args(run.with_key(&args));
         self.follower = Some(command.stdin(Stdio::null()).kill_on_drop(true).spawn()?);
         Ok(())
     }
@@ -53,7 +53,7 @@ impl ContinuousBackup {
         let (deadline, mut goal) = (MonoTime::now() + RECOVERY_TIMEOUT, None);
         loop {
             self.supervise(run)?;
-            let listed = rows(run, &["backup", "list", &run.path(DIRECTORY)]).await?;
+            let listed = rows(run, &run.with_key(&["backup", "list", &run.path(DIRECTORY)])).await?;
             let window = listed.iter().rfind(|row| row["state"] == "window");
             let bound = |name| window.and_then(|window| window[name].as_u64()).map(Ts);
             if let Some((from, to)) = bound("from_ts").zip(bound("to_ts")) {
@@ -119,7 +119,7 @@ impl Workload for ContinuousBackup {
         for (ts, models) in [&self.states[count / 2], &self.states[count - 1]] {
             let time = ts.to_string();
             let restore = ["restore", "--from", &from, "--to-time", &time, "--yes", "--allow=empty"];
-            run.ctl_until_success(&restore).await?;
+            run.ctl_until_success(&run.with_key(&restore)).await?;
             run.record("restore to a time");
             for (table, model) in self.tables.iter_mut().zip(models) {
                 table.model.on_restore(model);

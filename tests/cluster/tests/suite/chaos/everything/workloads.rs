@@ -97,13 +97,13 @@ impl Restores {
     async fn back_up(&mut self, run: &Run, random: &mut StdRng) -> Result<()> {
         self.attempts += 1;
         let path = run.path(&format!("backup-{}", self.attempts));
-        let mut args = run.in_keyspace(&["backup", "create", "--to", &path, "--prefix", self.prefix]);
+        let mut args = run.in_keyspace(&run.with_key(&["backup", "create", "--to", &path, "--prefix", self.prefix]));
         // An increment is rejected after a restore, or if GC has passed its base.
         if let Some(base) = self.backups.last().filter(|_| random.random()) {
             args.extend(["--base", &base.path]);
         }
         if run_or_kill(run, random, &args).await? || run.ctl(&args).await?.status.success() {
-            let verified = run.ctl(&["backup", "verify", &path]).await?;
+            let verified = run.ctl(&run.with_key(&["backup", "verify", &path])).await?;
             ensure!(verified.status.success(), "a finished backup is invalid: {verified:?}");
             run.record(if args.contains(&"--base") {
                 "incremental backup"
@@ -119,7 +119,7 @@ impl Restores {
     async fn restore(&mut self, run: &Run, random: &mut StdRng) -> Result<()> {
         let recent = &self.backups[self.backups.len().saturating_sub(5)..];
         let Some(backup) = recent.choose(random) else { return Ok(()) };
-        let args = ["restore", "--from", &backup.path, "--yes"];
+        let args = run.with_key(&["restore", "--from", &backup.path, "--yes"]);
         if !run_or_kill(run, random, &args).await? {
             run.ctl_until_success(&args).await?;
         }
@@ -160,7 +160,7 @@ impl Workload for Restores {
         // This must clear the failures of all killed backups and rejected increments from the status.
         let path = run.path("backup-last");
         let args = ["backup", "create", "--to", &path, "--prefix", self.prefix, "--allow-empty"];
-        run.ctl_until_success(&run.in_keyspace(&args)).await?;
+        run.ctl_until_success(&run.in_keyspace(&run.with_key(&args))).await?;
         verify_all(&mut self.tables, run).await
     }
 }

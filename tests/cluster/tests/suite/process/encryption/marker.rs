@@ -42,15 +42,8 @@ fn files_with_marker(is_encrypted: bool) -> BTreeSet<String> {
     }
     // The error of this job names its keys.
     let prefix = format!("{MARKER}absent");
-    cluster.ctl(&[
-        "--timeout=60s",
-        "backup",
-        "create",
-        "--to",
-        &keys.path("empty"),
-        "--prefix",
-        &prefix,
-    ]);
+    let empty = format!("backup create --to {} --prefix {prefix}{backup_key}", keys.path("empty"));
+    cluster.new_ctl().timeout("60s").line(&empty).must_exit(2);
     WAIT.must_hold("the job's failure is logged", || {
         std::fs::read_to_string(&log).unwrap().contains("job failed")
     });

@@ -18,7 +18,7 @@ use tonic::transport::Channel;
 use tonic::{Code, Streaming};
 
 use super::probes::message;
-use super::{NAMES, Secure, assert_refused, flags, keyspace, wait_until};
+use super::{NAMES, OPEN, Secure, assert_refused, flags, keyspace, wait_until};
 use crate::process::stderr;
 
 const DENIED: &str = "permission denied";
@@ -36,7 +36,7 @@ async fn watch(channel: Channel, key: &'static str) -> (WatchResponse, Streaming
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn prefix_grants_confine_raw_and_transactional_clients() {
-    let secure = Secure::start(&[Part::Both], "v1", |_| NAMES.to_owned());
+    let secure = Secure::start(&[Part::Both], "v1", |_| OPEN.to_owned());
     let (raw, txn) = (secure.raw("a", Api::V1).await, secure.txn("a", Api::V1).await);
     raw.put("customers/b/1", "before the first grant").await.expect("put");
     secure.admin("grant a write --prefix customers/a/");
@@ -183,16 +183,17 @@ async fn a_revocation_reaches_open_streams_and_is_audited() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow: repeated restarts, large data, or waits for periodic tasks"]
 async fn restarts_and_missing_settings_do_not_open_the_cluster() {
-    let mut secure = Secure::start(&[Part::Pd, Part::Store], "v1", |_| String::new());
-    let output = secure.ctl("ops", "grant a write --prefix a");
-    assert!(stderr(&output).contains("security.peer-allowed-cn is empty"), "{output:?}");
-    let reload = |secure: &Secure, settings| {
+    let public_status = format!("{OPEN}status-client-cert = false\n");
+    let mut secure = Secure::start(&[Part::Pd, Part::Store], "v1", |_| public_status.clone());
+    secure.must_refuse("grant a write --prefix a", "security.status-client-cert is false");
+    let reload = |secure: &Secure, settings: &str| {
         std::fs::write(secure.config(), settings).expect("write the configuration");
         for node in &secure.cluster.nodes {
             rustix::process::kill_process(node.pid(), Signal::HUP).expect("send SIGHUP");
         }
     };
-    reload(&secure, NAMES);
+    std::fs::write(secure.config(), NAMES).expect("write the configuration");
+    (0..2).for_each(|node| secure.cluster.restart_with(node, &[]));
     wait_until("the grant succeeds", async || {
         secure.ctl("ops", "grant a write --prefix a").status.success()
     })
@@ -200,7 +201,7 @@ async fn restarts_and_missing_settings_do_not_open_the_cluster() {
     let raw = secure.raw("a", Api::V1).await;
     raw.put("a", "1").await.expect("put");
 
-    reload(&secure, "");
+    reload(&secure, &public_status);
     let is_rejected = |node: &test_cluster::Node| node.log().contains("the cluster enforces grants, but");
     wait_until("the reload fails", async || secure.cluster.nodes.iter().all(is_rejected)).await;
     secure.cluster.nodes[0].kill();
@@ -228,14 +229,14 @@ async fn restarts_and_missing_settings_do_not_open_the_cluster() {
     assert!(raw.get("a").await.expect("get").is_some());
 
     secure.cluster.nodes[1].kill();
-    std::fs::write(secure.config(), "").expect("write the configuration");
+    std::fs::write(secure.config(), public_status).expect("write the configuration");
     must_not_start(&mut secure.cluster.nodes[1]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow: repeated restarts, large data, or waits for periodic tasks"]
 async fn a_node_waits_for_the_grants_only_if_it_has_enforced_them() {
-    let mut secure = Secure::start(&[Part::Both, Part::Pd, Part::Store], "v1", |_| NAMES.to_owned());
+    let mut secure = Secure::start(&[Part::Both, Part::Pd, Part::Store], "v1", |_| OPEN.to_owned());
     let tls = flags(&secure.files("a"));
     for expected in [200, 503] {
         // One of two PD members has no quorum, so neither it nor the store can get the policy.

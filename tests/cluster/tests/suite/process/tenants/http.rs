@@ -6,12 +6,12 @@ use rustix::process::Signal;
 use serde_json::json;
 use test_cluster::{HttpApi, Part, free_ports};
 
-use super::{NAMES, Secure, flags};
+use super::{NAMES, OPEN, Secure, flags};
 
 /// The first node has the entry port, and the last one the store. The callers `ops`, `a` and `reader` have the same IP address.
 fn start(parts: &[Part], keyspace: Option<&'static str>) -> (Secure, [HttpApi; 3]) {
     let api = if keyspace.is_some() { "v2" } else { "v1" };
-    let (mut secure, entry) = (Secure::start(parts, api, |_| NAMES.to_owned()), free_ports(1)[0]);
+    let (mut secure, entry) = (Secure::start(parts, api, |_| OPEN.to_owned()), free_ports(1)[0]);
     secure.cluster.restart_with(0, &["--entry-addr", &entry.to_string()]);
     let callers = ["ops", "a", "reader"].map(|name| HttpApi {
         tls: flags(&secure.files(name)),

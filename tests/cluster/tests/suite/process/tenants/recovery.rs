@@ -62,7 +62,7 @@ async fn copies_get_the_grants_of_their_time_and_no_revoked_one() {
     old.admin("revoke reader");
     old.admin("grant late read --keyspace shop");
     // The other cluster has its own CA, so its `b` keeps working.
-    old.admin("certificates revoke --name b");
+    old.admin("certificates revoke --name b --allow-unknown");
     old.admin(&format!("backup create --to {url}/tue"));
 
     let restore = format!("restore --from {url}/mon --yes");
@@ -89,11 +89,8 @@ async fn copies_get_the_grants_of_their_time_and_no_revoked_one() {
     new.admin(&restore);
     assert_eq!(readers(&new, "shop"), [false; 3]);
 
-    let open = Cluster::one(&["--api-version", "v2"]).ctl(&Vec::from_iter(restore.split(' ')));
-    assert!(
-        open.status.success() && stderr(&open).contains("because TLS is off"),
-        "{open:?}"
-    );
+    let open = Cluster::one(&["--api-version", "v2"]).new_ctl().line(&restore).must_exit(2);
+    assert!(stderr(&open).contains("TLS is off"), "{open:?}");
 
     // A standby adds its source's grants to the target's own.
     new.admin("grant b read --keyspace DEFAULT");
@@ -169,4 +166,8 @@ async fn copies_keep_the_grants_that_a_rebuilt_pd_has_lost() {
         readers(&mirror, "shop") == [false, true, false]
     })
     .await;
+
+    // The primary still accepts a certificate that only its standby has revoked.
+    let revoked = mirror.new_ctl("ops").line("certificates revoke --name b").must_exit(1);
+    assert!(stderr(&revoked).contains("make it there too"), "{revoked:?}");
 }
