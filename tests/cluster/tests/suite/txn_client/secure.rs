@@ -256,6 +256,7 @@ fn ctl_works(secure: &Secure) {
 #[ignore = "slow: repeated restarts, large data, or waits for periodic tasks"]
 async fn certificates_are_rotated_under_load() {
     let mut secure = Secure::start(&[]);
+    secure.cluster.must_run("grants off --yes");
     let second = Authority::new("second");
     // This client keeps its certificate from the first CA.
     let late = Files::new(secure.dir.path(), "late");

@@ -177,7 +177,7 @@ async fn tenants_switch_over_and_fail_back_with_killed_and_paused_agents() {
         east.cluster.endpoints()[0]
     ));
     must_have(&west, "switched");
-    assert!(stderr(&east.ctl("a", "put --keyspace a key stray")).contains("standby"));
+    assert!(stderr(&east.ctl("a", "put --keyspace a key stray")).contains("a switchover has fenced"));
 
     let agent = start_standby_agent(&east, "third", &west);
     east.admin("standby start other");

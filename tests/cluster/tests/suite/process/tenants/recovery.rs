@@ -13,7 +13,7 @@ fn start() -> Secure {
 fn readers(secure: &Secure, keyspace: &str) -> [bool; 3] {
     ["a", "b", "reader"].map(|name| {
         secure
-            .ctl(name, &format!("get --txn --keyspace {keyspace} key"))
+            .ctl(name, &format!("get --txn --stale --keyspace {keyspace} key"))
             .status
             .success()
     })
@@ -96,7 +96,7 @@ async fn copies_get_the_grants_of_their_time_and_no_revoked_one() {
     new.admin("grant b read --keyspace DEFAULT");
     let _follower = standby(&new, &old, "--txn --from-keyspace shop --keyspace DEFAULT");
     wait_until("the grant arrives", async || readers(&new, "DEFAULT") == [true, true, false]).await;
-    old.admin("certificates revoke --name reader");
+    old.admin("certificates revoke --name reader --allow-unknown");
     wait_until("the revocation arrives", async || revoked(&new).contains("\nreader ")).await;
     old.admin("revoke a");
     wait_until("the grant is revoked", async || {
@@ -131,8 +131,8 @@ async fn copies_keep_the_grants_that_a_rebuilt_pd_has_lost() {
     let followers = follow(&old);
     must_catch_up(&old, &old).await;
     old.admin("grant a write --keyspace shop");
-    old.admin("revoke reader");
     old.admin("certificates revoke --name reader");
+    old.admin("revoke reader");
     must_catch_up(&old, &old).await;
     must_catch_up(&mirror, &old).await;
     drop(followers);

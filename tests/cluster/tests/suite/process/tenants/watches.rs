@@ -68,7 +68,7 @@ async fn a_denial_ends_only_the_watch_that_it_concerns() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow: repeated restarts, large data, or waits for periodic tasks"]
 async fn the_locks_of_a_deleted_keyspace_do_not_stall_other_watches() {
-    let secure = Secure::start(&[Part::Both], "v2", |_| NAMES.to_owned());
+    let secure = Secure::start(&[Part::Both], "v2", |_| OPEN.to_owned());
     secure.admin("keyspace create shop");
     secure.admin("keyspace create other");
     let (shop, other) = (secure.txn("a", keyspace(1024)).await, secure.txn("b", keyspace(1025)).await);
@@ -97,7 +97,7 @@ async fn the_locks_of_a_deleted_keyspace_do_not_stall_other_watches() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow: repeated restarts, large data, or waits for periodic tasks"]
 async fn only_the_continuous_backup_of_an_admin_watches_a_disabled_keyspace() {
-    let secure = Secure::start(&[Part::Both], "v2", |_| NAMES.to_owned());
+    let secure = Secure::start(&[Part::Both], "v2", |_| OPEN.to_owned());
     secure.admin("keyspace create shop");
     let (admin, other) = (secure.txn("ops", keyspace(1024)).await, secure.txn("a", keyspace(1024)).await);
     let ended = admin.watch(.., WatchOptions::default()).await.expect("watch");
