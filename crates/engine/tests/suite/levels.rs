@@ -164,6 +164,8 @@ fn snapshot_keeps_deleted_files_and_they_count_as_used() {
     let dir = tempfile::tempdir().unwrap();
     let engine = LsmEngine::open(dir.path(), &config(256)).unwrap();
     fill(&engine, 4_000);
+    // Otherwise the snapshot may keep some pairs in memtables.
+    engine.compact_range(CF, b"", b"").unwrap();
     let snapshot = engine.snapshot();
     engine.delete_range(CF, b"", b"").unwrap();
     engine.compact_range(CF, b"", b"").unwrap();
