@@ -30,7 +30,11 @@ const readNumber = (buffer, at) => buffer.readUInt32LE(at) + HIGH * buffer.readU
 /** Accepts a Uint8Array, which includes a Buffer, or a string, which is encoded as UTF-8. */
 function bytes(value) {
   if (isUint8Array(value)) return value
-  if (typeof value === 'string') return Buffer.from(value)
+  if (typeof value === 'string') {
+    // UTF-8 would replace it, and so give different strings the same key.
+    if (!value.isWellFormed()) throw new RangeError('a string has an unpaired surrogate')
+    return Buffer.from(value)
+  }
   throw new TypeError(`expected a Buffer, a Uint8Array or a string, not ${typeof value}`)
 }
 

@@ -46,6 +46,8 @@ async function datesAreExact(db) {
 async function caughtWritesFailTheCommit(db) {
   const mistakes = [
     (txn) => txn.put('a', 1),
+    (txn) => txn.put('a\ud800', ''),
+    (txn) => txn.put('a', '\udc00'),
     (txn) => txn.put(['a', undefined], ''),
     (txn) => txn.put('a', '', 1000),
     (txn) => txn.put('a', '', { ttl: 0 }),

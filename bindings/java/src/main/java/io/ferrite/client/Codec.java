@@ -32,6 +32,16 @@ final class Codec {
         }
     }
 
+    /** {@link String#getBytes} would replace an unpaired surrogate, and so give different strings the same key. */
+    static byte[] utf8(String text) {
+        for (int at = 0; at < text.length(); at++) {
+            if (Character.isSurrogate(text.charAt(at)) && Character.isBmpCodePoint(text.codePointAt(at++))) {
+                throw new IllegalArgumentException("a string has an unpaired surrogate");
+            }
+        }
+        return text.getBytes(StandardCharsets.UTF_8);
+    }
+
     static List<Object> tuple(byte[] key) {
         return Arrays.asList(Tuple.unpack(key));
     }
@@ -41,7 +51,7 @@ final class Codec {
             return bytes;
         }
         if (given instanceof String text) {
-            return text.getBytes(StandardCharsets.UTF_8);
+            return utf8(text);
         }
         throw new IllegalArgumentException(expected + ", not " + (given == null ? "null" : given.getClass().getTypeName()));
     }

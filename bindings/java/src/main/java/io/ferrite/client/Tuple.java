@@ -77,9 +77,7 @@ public final class Tuple {
         } else if (element instanceof byte[] bytes) {
             encodeString(BYTES, bytes, key);
         } else if (element instanceof String text) {
-            // UTF-8 would replace it, and so give different strings the same key.
-            require(StandardCharsets.UTF_8.newEncoder().canEncode(text), "a string in a tuple has an unpaired surrogate");
-            encodeString(TEXT, text.getBytes(StandardCharsets.UTF_8), key);
+            encodeString(TEXT, Codec.utf8(text), key);
         } else if (element instanceof List<?> nested) {
             require(depth < DEPTH_MAX, "tuples are nested more than " + DEPTH_MAX + " deep");
             key.write(NESTED);

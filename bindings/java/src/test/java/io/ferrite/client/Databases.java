@@ -38,6 +38,8 @@ public record Databases(Database db) {
         thrown(IllegalArgumentException.class, () -> db.getText(List.of("user")));
         db.apply(List.of(), Stream.of(9, 10, 11).map(id -> Mutation.put(List.of("user", id), "\u00e9")).toList());
         equal("\u00e9", db.getText(Tuple.pack("user", 9L)));
+        db.put("\ud83d\ude00", "\ud83d\ude00");
+        equal("\ud83d\ude00", db.getText("\ud83d\ude00"));
         equal(Arrays.asList(null, "\u00e9"), db.getMany(List.of("absent", List.of("user", 9))).stream().map(Codec::text).toList());
         ScanOptions users = ScanOptions.prefix(List.of("user"));
         equal(List.of(9L, 10L, 11L), ids(users));
@@ -64,6 +66,8 @@ public record Databases(Database db) {
     private void caughtWritesFailTheCommit() throws Exception {
         List<Mistake> mistakes = List.of(
                 txn -> txn.put("a", 1),
+                txn -> txn.put("a\ud800", ""),
+                txn -> txn.put("a", "\udc00\ud800"),
                 txn -> txn.put("a", "", null),
                 txn -> txn.put("a", "", Duration.ZERO),
                 txn -> txn.putAsync("a", "", Duration.ofDays(-1)).join(),
