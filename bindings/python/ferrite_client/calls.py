@@ -99,8 +99,17 @@ class _Pages(Generic[T]):
                 yield pair
 
     def __iter__(self) -> Iterator[T]:
+        # A generator would end at its first exception, and so skip the rest.
+        return self
+
+    def __next__(self) -> T:
         while self._pairs or self._more().wait():
-            yield from self._taken()
+            try:
+                return self._pairs.popleft()
+            except IndexError:
+                # Another thread has taken the page.
+                continue
+        raise StopIteration
 
     def page(self, pairs_max: int = 0) -> Call[list[T]]:
         """Reads up to ``pairs_max`` pairs, or about 1 MiB if it is 0. The page is empty at the end."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
 from datetime import timedelta
+from itertools import starmap
 from typing import Any, Generic, Self
 
 from . import _native, batches, clients, codec, forks, leases, watch
@@ -66,7 +67,8 @@ class Reader(Generic[V]):
             return iter(())
         pairs = self._source().scan(*bounds, limit=limit or 0, reverse=reverse, keys_only=keys_only)
         decode_key = codec.key_decoder(self._decode, prefix, start, end)
-        return ((decode_key(key), self._decode(value)) for key, value in pairs)
+        # Unlike a generator, this continues after an error.
+        return starmap(lambda key, value: (decode_key(key), self._decode(value)), pairs)
 
     def _value(self, value: bytes | None) -> V | None:
         return decode_value(value, self._decode)

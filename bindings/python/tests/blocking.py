@@ -17,9 +17,11 @@ from concurrent.futures import ThreadPoolExecutor
 from datetime import date, timedelta
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import ferrite_client
 from ferrite_client import Check, ClosedError, ConfigurationError, Mutation, tuples
+from ferrite_client.calls import Call
 from ferrite_client.database import Change, Transaction, Watch
 
 ENDPOINT = sys.argv.pop(1)
@@ -60,6 +62,13 @@ class Calls(unittest.TestCase):
         self.assertEqual(db.run(lambda txn: txn.delete_range(("user",), start=("z",))), 0)
         self.assertEqual(db.run(lambda txn: txn.delete_range(("user",))), 2)
         self.assertEqual(db.get_many([("users", 1), ("user", 9), ("user",)]), ["ädä", None, "ädä"])
+
+    def test_a_scan_continues_after_an_error(self) -> None:
+        db.apply([], [Mutation.put(("resumed", number), "") for number in range(3)])
+        scan = db.scan(("resumed",))
+        with mock.patch.object(Call, "wait", side_effect=TimeoutError):
+            self.assertRaises(TimeoutError, next, scan)
+        self.assertEqual([key for key, _ in scan], [("resumed", number) for number in range(3)])
 
     def test_results_are_bytes_unless_opened_as_text(self) -> None:
         db.put("form/é", "")
