@@ -306,6 +306,7 @@ impl From<Error> for Failure {
 
 impl From<WatchError> for Failure {
     fn from(error: WatchError) -> Failure {
+        let is_too_large = matches!(error, WatchError::TransactionTooLarge { .. });
         let (class, hint) = match error {
             WatchError::Client(error) => return error.into(),
             WatchError::CheckpointTooOld { .. } | WatchError::HistoryErased { .. } => {
@@ -314,7 +315,10 @@ impl From<WatchError> for Failure {
             WatchError::FeedDisabled => (Class::Configuration, "enable feeds for the range: retrying does not help"),
             _ => (Class::Refused, error.hint().advice()),
         };
-        Failure::new(class, error.to_string(), hint)
+        Failure {
+            reason: is_too_large.then(|| ErrorCode::TooLarge.name()),
+            ..Failure::new(class, error.to_string(), hint)
+        }
     }
 }
 

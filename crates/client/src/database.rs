@@ -190,7 +190,7 @@ impl Database {
 
     /// Returns a view of the data as it is now.
     pub async fn snapshot(&self) -> Result<Snapshot, Error> {
-        Ok(self.snapshot_at(self.timestamp().await?))
+        Ok(Snapshot(self.client.snapshot(self.timestamp().await?)))
     }
 
     /// Returns the latest view of `keys` that a standby or a fenced cluster serves, or the present on a primary. It rejects reads
@@ -199,9 +199,9 @@ impl Database {
         self.client.recovery_point(keys.into_range()).await.map(Snapshot)
     }
 
-    /// Returns a view of the data at an earlier [`Database::timestamp`] or commit.
+    /// Returns a view of the data at an earlier [`Database::timestamp`] or commit. Its reads fail if `ts` is in the future.
     pub fn snapshot_at(&self, ts: Ts) -> Snapshot {
-        Snapshot(self.client.snapshot(ts))
+        Snapshot(self.client.snapshot_at(ts))
     }
 
     /// Watches a prefix or a range for changes. [`KeyRange::key`](crate::KeyRange::key) selects a single key.

@@ -9,7 +9,7 @@ mod response;
 mod tso;
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use base::{ClusterLevel, KeyRange, RegionId, StoreId, Ts, runtime};
@@ -36,6 +36,8 @@ use crate::{Error, ErrorCode, simulator};
 pub struct Pd {
     shared: Arc<Shared>,
     tso: Tso,
+    /// The highest timestamp that this client has received.
+    newest: Arc<AtomicU64>,
 }
 
 impl Pd {
@@ -60,6 +62,7 @@ impl Pd {
         let pd = Pd {
             tso: Tso::new(shared.clone()),
             shared,
+            newest: Arc::default(),
         };
         if !pd.is_tikv() {
             Box::pin(pd.check_floor(deadline.saturating_sub(runtime::now().since(started)))).await?;
@@ -402,6 +405,19 @@ impl Pd {
         self.timestamps_within(call, 1).await
     }
 
+    /// Fails if PD has not issued `ts` yet, because transactions can still commit below it.
+    pub(crate) async fn check_past(&self, call: &mut Call, ts: Ts) -> Result<(), Error> {
+        if ts.0 <= self.newest.load(Ordering::Relaxed) {
+            return Ok(());
+        }
+        let now = self.timestamp_within(call).await?;
+        if ts > now {
+            let message = format!("the snapshot at {ts} is after the current timestamp, {now}: use a timestamp of this cluster");
+            return Err(Error::Refused { message });
+        }
+        Ok(())
+    }
+
     /// Returns the first of `count` consecutive timestamps.
     pub(crate) async fn timestamps_within(&self, call: &mut Call, count: u32) -> Result<Ts, Error> {
         loop {
@@ -414,7 +430,10 @@ impl Pd {
                 Err(_) => RequestOutcome::Deadline,
             });
             match response {
-                Ok(Ok(ts)) => return Ok(ts),
+                Ok(Ok(ts)) => {
+                    self.newest.fetch_max(ts.0, Ordering::Relaxed);
+                    return Ok(ts);
+                }
                 Ok(Err(error)) => call.pause(Cause::Unreachable, 0, error).await?,
                 Err(_elapsed) => return Err(call.deadline_error(None)),
             }

@@ -495,6 +495,7 @@ impl RawClient {
             key_only: page.options.keys_only,
             reverse: page.options.reverse,
             ferrite_need_ttl,
+            ferrite_page_bytes: page.bytes,
             ..Default::default()
         };
         let Some((part, response)) = cursor.ask(&self.router, &mut call, make).await? else {

@@ -45,7 +45,7 @@ pub(crate) trait Pages<T = Pair>: Send + Sync + 'static {
 /// Streams a scan, and reads each page on demand. A separate task reads the page, so a consumer that stops polling neither blocks
 /// other callers nor makes the page miss its deadline.
 ///
-/// A retryable error does not end the stream. The next poll retries the same page.
+/// A retryable error does not end the stream. The next poll continues at the same key, with smaller pages.
 pub(crate) fn pairs<T: Send + 'static>(pages: impl Pages<T>, cursor: Cursor) -> BoxStream<'static, Result<T, Error>> {
     let read = stream::unfold((Arc::new(pages), cursor), |(pages, cursor)| async move {
         if cursor.is_done() {
@@ -57,7 +57,13 @@ pub(crate) fn pairs<T: Send + 'static>(pages: impl Pages<T>, cursor: Cursor) -> 
             Ok(Ok((page, ahead))) => Some((Ok(stream::iter(page.into_iter().map(Ok))), (pages, ahead))),
             Ok(Err(error)) => {
                 let done = cursor.done || error.hint() != Hint::Retry;
-                Some((Err(error), (pages, Cursor { done, ..cursor })))
+                let page_bytes = PAGE_BYTES_MIN.max(cursor.page_bytes / 4);
+                let cursor = Cursor {
+                    done,
+                    page_bytes,
+                    ..cursor
+                };
+                Some((Err(error), (pages, cursor)))
             }
             Err(ended) if ended.is_panic() => std::panic::resume_unwind(ended.into_panic()),
             Err(_cancelled) => {
@@ -93,9 +99,10 @@ fn may_be_too_large(error: &Error) -> bool {
     matches!(error, Error::Refused { .. } | Error::Aborted { .. } | Error::Rpc { .. })
 }
 
-/// Pairs in the first page of a scan. Later pages are sized by the pairs seen, towards [`PAGE_BYTES`].
+/// Pairs in the first page of a scan. Later pages are sized by the pairs seen, because TiKV ignores the limit in bytes.
 const PAGE_FIRST: usize = 256;
 const PAGE_BYTES: usize = 1 << 20;
+const PAGE_BYTES_MIN: usize = 16 << 10;
 const PAGE_MAX: usize = 4096;
 
 /// Greater than any valid key. TiKV treats an empty start key of a reverse scan as the lowest key, not as unbounded.
@@ -107,6 +114,8 @@ pub(crate) struct Cursor {
     range: KeyRange,
     left: usize,
     page: usize,
+    /// A store ends a page with the pair that reaches this size.
+    page_bytes: usize,
     options: ScanOptions,
     done: bool,
     /// The scan has left its first region, so it loads routes ahead. Most scans never do.
@@ -118,6 +127,7 @@ pub(crate) struct Page {
     pub start_key: Bytes,
     pub end_key: Bytes,
     pub limit: usize,
+    pub bytes: u32,
     pub options: ScanOptions,
 }
 
@@ -128,6 +138,7 @@ impl Cursor {
             range,
             left: options.limit,
             page: PAGE_FIRST,
+            page_bytes: PAGE_BYTES,
             options,
             done: false,
             is_long: false,
@@ -207,13 +218,15 @@ impl Cursor {
             start_key,
             end_key,
             limit: self.limit(),
+            bytes: self.page_bytes as u32,
             options: self.options,
         }
     }
 
-    /// Advances past the last pair. Advances past all of `part` if the response is `complete` and shorter than the limit.
+    /// Advances past the last pair. Advances past all of `part` if the response is `complete` and below both limits.
     pub fn advance(&mut self, part: KeyRange, pairs: &[kvrpcpb::KvPair], complete: bool) {
-        let whole = complete && pairs.len() < self.limit();
+        let bytes: usize = pairs.iter().map(|pair| pair.key.len() + pair.value.len()).sum();
+        let whole = complete && pairs.len() < self.limit() && bytes < self.page_bytes;
         self.is_long |= whole;
         match (self.options.reverse, pairs.last().map(|pair| pair.key.clone())) {
             (_, None) if !whole => {}
@@ -233,9 +246,8 @@ impl Cursor {
             }
         }
         self.left -= pairs.len().min(self.left);
-        let bytes: usize = pairs.iter().map(|pair| pair.key.len() + pair.value.len()).sum();
         if !pairs.is_empty() {
-            self.page = (PAGE_BYTES * pairs.len() / bytes.max(1)).clamp(1, PAGE_MAX);
+            self.page = (self.page_bytes * pairs.len() / bytes.max(1)).clamp(1, PAGE_MAX);
         }
     }
 }

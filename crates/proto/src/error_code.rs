@@ -66,6 +66,8 @@ error_codes! {
     NoSpace = "no_space",
     /// A transaction of `open` had a failed write, or a call in flight, at its commit.
     Incomplete = "incomplete",
+    /// A key, a write or a response exceeds its limit, or a transaction exceeds a watch's buffer.
+    TooLarge = "too_large",
 }
 
 const OPENING: &str = " [code=";

@@ -95,10 +95,10 @@ pub fn of_raw(error: raw::Error) -> WireError {
             WireError::Text(error.to_string())
         }
         E::ApiVersion { .. } => WireError::text(ErrorCode::ApiVersionMismatch, error),
+        E::LimitExceeded(_) => WireError::text(ErrorCode::TooLarge, error),
         E::KeyMode
         | E::Cf
         | E::Panicked(_)
-        | E::LimitExceeded(_)
         | E::InvertedRange
         | E::TtlNotEnabled
         | E::TtlCount { .. }
@@ -116,11 +116,12 @@ pub fn of_transaction(error: transaction::Error) -> WireError {
         E::Txn(error) => WireError::Key(Box::new(key_error(error))),
         E::LimitExceeded(LimitExceeded::Answers) => response_budget_exhausted(),
         // Clients match the first word.
-        E::LimitExceeded(LimitExceeded::Key(_)) => WireError::Text(format!("KeyTooLarge: {error}")),
+        E::LimitExceeded(LimitExceeded::Key(_)) => WireError::text(ErrorCode::TooLarge, format!("KeyTooLarge: {error}")),
+        E::LimitExceeded(_) => WireError::text(ErrorCode::TooLarge, error),
         E::ApiVersion { .. } => WireError::text(ErrorCode::ApiVersionMismatch, error),
         E::NoTransactions => WireError::text(ErrorCode::NoTransactions, error),
         E::KeyMode => WireError::text(ErrorCode::MissingKeyspace, error),
-        E::Flashback(_) | E::Panicked(_) | E::LimitExceeded(_) | E::InvertedRange => WireError::Text(error.to_string()),
+        E::Flashback(_) | E::Panicked(_) | E::InvertedRange => WireError::Text(error.to_string()),
     }
 }
 

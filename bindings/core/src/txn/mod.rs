@@ -179,7 +179,7 @@ impl Txns {
         let snapshot = self.0.get().map(|client| {
             let snapshot = LazySnapshot::new(client, from, None);
             if ts > 0 {
-                snapshot.take(snapshot.client.snapshot(Ts(ts)));
+                snapshot.take(snapshot.client.snapshot_at(Ts(ts)));
             }
             snapshot
         });

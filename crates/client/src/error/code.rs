@@ -15,6 +15,7 @@ impl Error {
             Error::Rpc { status, .. } if status.code() == tonic::Code::PermissionDenied && self.is_rejection() => {
                 ErrorCode::NoGrant
             }
+            Error::Rpc { status, .. } if status.code() == tonic::Code::OutOfRange => ErrorCode::TooLarge,
             _ => ErrorCode::Other,
         }
     }

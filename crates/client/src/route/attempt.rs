@@ -330,8 +330,9 @@ impl Router {
             Step::Pause { cause, millis_min } => call.pause(cause, millis_min, last).await,
             Step::Undetermined => self.after_undetermined(call, effect, Cause::Stale, last).await,
             Step::Refuse => {
-                let message = describe(error);
-                Err(call.failed(Error::Refused { message }))
+                let is_too_large = error.raft_entry_too_large.as_ref().is_some_and(|entry| entry.entry_size > 0);
+                let code = if is_too_large { ErrorCode::TooLarge } else { ErrorCode::Other };
+                Err(call.failed(Error::refused(code, describe(error))))
             }
         }
     }

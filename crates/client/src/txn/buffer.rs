@@ -1,11 +1,14 @@
 //! The write buffer of a transaction. Keys are in wire form.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::OnceLock;
 
 use base::expiry::Ttl;
 use bytes::Bytes;
+use parking_lot::Mutex;
 use proto::kvrpcpb;
 
+use super::gaps::Gaps;
 use crate::Error;
 use crate::keys::KeyRange;
 
@@ -22,14 +25,21 @@ pub(crate) enum Op {
     CheckNotExists,
 }
 
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Default)]
 pub(crate) struct Buffer {
     ops: BTreeMap<Bytes, Op>,
     /// Keys that stay locked regardless of later operations on them.
     locked: BTreeSet<Bytes>,
     /// The puts that expire.
     ttls: BTreeMap<Bytes, Ttl>,
+    /// For each savepoint, the earlier state of the keys that have changed between it and the next one.
+    undo: Mutex<Vec<BTreeMap<Bytes, State>>>,
+    /// Created by the first scan of a range with deletes.
+    gaps: OnceLock<Gaps>,
 }
+
+/// What the buffer has for one key.
+type State = (Option<Op>, Option<Ttl>);
 
 impl Buffer {
     pub fn put(&mut self, key: Bytes, value: Bytes) {
@@ -37,13 +47,23 @@ impl Buffer {
             Some(Op::Insert(_) | Op::CheckNotExists) => Op::Insert(value),
             _ => Op::Put(value),
         };
-        self.ttls.remove(&key);
-        self.ops.insert(key, op);
+        self.set(key, (Some(op), None));
     }
 
     /// Sets the TTL of the key's buffered put, until its next put or delete.
     pub fn set_ttl(&mut self, key: Bytes, ttl: Ttl) {
-        self.ttls.insert(key, ttl);
+        let op = self.ops.get(&key).cloned();
+        self.set(key, (op, Some(ttl)));
+    }
+
+    fn set(&mut self, key: Bytes, (op, ttl): State) {
+        if let Some(gaps) = self.gaps.get().filter(|_| op.as_ref().and_then(seen) != Some(None)) {
+            gaps.on_visible(&key);
+        }
+        let earlier = (replace(&mut self.ops, &key, op), replace(&mut self.ttls, &key, ttl));
+        if let Some(latest) = self.undo.get_mut().last_mut() {
+            latest.entry(key).or_insert(earlier);
+        }
     }
 
     /// Returns the TTL of a buffered put.
@@ -58,7 +78,7 @@ impl Buffer {
             Some(Op::Delete) => Op::Put(value),
             Some(Op::Lock | Op::CheckNotExists) | None => Op::Insert(value),
         };
-        self.ops.insert(key, op);
+        self.set(key, (Some(op), None));
         Ok(())
     }
 
@@ -67,13 +87,14 @@ impl Buffer {
             Some(Op::Insert(_) | Op::CheckNotExists) => Op::CheckNotExists,
             _ => Op::Delete,
         };
-        self.ttls.remove(&key);
-        self.ops.insert(key, op);
+        self.set(key, (Some(op), None));
     }
 
     pub fn lock(&mut self, key: Bytes) {
         self.locked.insert(key.clone());
-        self.ops.entry(key).or_insert(Op::Lock);
+        if !self.ops.contains_key(&key) {
+            self.set(key, (Some(Op::Lock), None));
+        }
     }
 
     /// Converts existence checks on locked keys into locks, because a key has only one mutation and a check leaves no lock.
@@ -85,10 +106,40 @@ impl Buffer {
         both
     }
 
-    /// Restores the state `earlier`, but keeps all locks.
-    pub fn return_to(&mut self, earlier: &Buffer) {
-        let locked = std::mem::replace(self, earlier.clone()).locked;
-        locked.into_iter().for_each(|key| self.lock(key));
+    /// Returns a number for [`Buffer::return_to`].
+    pub fn savepoint(&self) -> usize {
+        let mut undo = self.undo.lock();
+        if undo.last().is_none_or(|latest| !latest.is_empty()) {
+            undo.push(BTreeMap::new());
+        }
+        undo.len() - 1
+    }
+
+    /// Restores the state at `savepoint`, but keeps all locks. This is recorded like any change, so later savepoints stay valid.
+    pub fn return_to(&mut self, savepoint: usize) {
+        let (undo, mut earlier) = (self.undo.get_mut(), BTreeMap::new());
+        for (key, state) in undo[savepoint..].iter().flatten() {
+            earlier.entry(key.clone()).or_insert_with(|| state.clone());
+        }
+        for (key, (op, ttl)) in earlier {
+            let op = op.or_else(|| self.locked.contains(&key).then_some(Op::Lock));
+            self.set(key, (op, ttl));
+        }
+        if let Some(latest) = self.undo.get_mut().last_mut() {
+            latest.retain(|key, (op, ttl)| (op.as_ref(), ttl.as_ref()) != (self.ops.get(key), self.ttls.get(key)));
+        }
+    }
+
+    /// Returns the part of `range` that a scan must read.
+    pub fn skip_gaps(&self, range: KeyRange, is_reverse: bool) -> KeyRange {
+        match self.gaps.get() {
+            Some(gaps) => gaps.skip(range, is_reverse),
+            None => range,
+        }
+    }
+
+    pub fn gaps(&self) -> &Gaps {
+        self.gaps.get_or_init(Gaps::default)
     }
 
     /// Returns the buffered value of a key, or `None` if the caller must read the snapshot.
@@ -137,6 +188,13 @@ impl Buffer {
 
     pub fn len(&self) -> usize {
         self.ops.len()
+    }
+}
+
+fn replace<T>(map: &mut BTreeMap<Bytes, T>, key: &Bytes, value: Option<T>) -> Option<T> {
+    match value {
+        Some(value) => map.insert(key.clone(), value),
+        None => map.remove(key),
     }
 }
 
@@ -205,14 +263,44 @@ mod tests {
     fn savepoint_rollback_keeps_locks() {
         let mut buffer = Buffer::default();
         buffer.put("a".into(), "1".into());
-        let before = buffer.clone();
+        let before = buffer.savepoint();
         buffer.lock("b".into());
         buffer.lock("c".into());
         buffer.put("c".into(), "3".into());
         buffer.put("d".into(), "4".into());
-        buffer.return_to(&before);
+        buffer.return_to(before);
         let ops = [("a", Op::Put("1".into())), ("b", Op::Lock), ("c", Op::Lock)];
         assert!(buffer.ops.into_iter().eq(ops.map(|(key, op)| (Bytes::from(key), op))));
+    }
+
+    #[test]
+    fn savepoints_work_in_any_order_and_keep_only_changes() {
+        let (mut buffer, mut saved) = (Buffer::default(), Vec::new());
+        let state = |buffer: &Buffer| (buffer.ops.clone(), buffer.ttls.clone());
+        for step in 0..300_usize {
+            saved.push((buffer.savepoint(), state(&buffer)));
+            let key = Bytes::from((step * 7 % 40).to_string());
+            match step % 5 {
+                0 => buffer.delete(key),
+                1 => drop(buffer.insert(key, "new".into())),
+                2 => {
+                    let (savepoint, expected) = &saved[step * step * 31 % 97 % saved.len()];
+                    buffer.return_to(*savepoint);
+                    assert_eq!(state(&buffer), *expected, "step {step}");
+                }
+                _ => {
+                    buffer.put(key.clone(), step.to_string().into());
+                    buffer.set_ttl(key, Ttl::For(step as u64));
+                }
+            }
+        }
+
+        let mut rows = Buffer::default();
+        for row in 0..1000 {
+            rows.savepoint();
+            rows.put(row.to_string().into(), Bytes::new());
+        }
+        assert_eq!(rows.undo.lock().iter().flatten().count(), 1000);
     }
 
     #[test]

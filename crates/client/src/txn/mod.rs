@@ -22,6 +22,7 @@ mod buffer;
 mod commit;
 mod contention;
 mod entry;
+mod gaps;
 mod gc;
 mod heartbeat;
 mod key_error;
@@ -211,6 +212,11 @@ impl TxnClient {
     /// Returns a snapshot at `ts`, which must be a timestamp from PD or [`Ts::MAX`].
     pub fn snapshot(&self, ts: Ts) -> Snapshot {
         Snapshot::new(self.core.clone(), ts, self.deadline)
+    }
+
+    /// Like [`TxnClient::snapshot`], for a timestamp from anywhere. Its reads fail while `ts` is in the future.
+    pub fn snapshot_at(&self, ts: Ts) -> Snapshot {
+        self.snapshot(ts).chosen_by_program()
     }
 
     /// Returns the latest snapshot of `range` that may be read here, for a reader that accepts stale data.

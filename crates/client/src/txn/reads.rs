@@ -65,6 +65,8 @@ struct Notes {
 
 /// The progress of a scan, in user keys.
 struct Scan {
+    /// Names the scan's turn.
+    subject: Bytes,
     range: KeyRange,
     options: ScanOptions,
     last: Option<Bytes>,
@@ -130,7 +132,7 @@ impl Reads {
         let validated = notes
             .scans
             .iter()
-            .filter_map(|scan| Some((scan.range.start.clone(), scan.consumed()?)));
+            .filter_map(|scan| Some((scan.subject.clone(), scan.consumed()?)));
         let all = validated.chain(notes.heads.iter().cloned().map(|(start, key)| (start, KeyRange::key(key))));
         Vec::from_iter(
             all.take(Subjects::MAX)
@@ -139,10 +141,11 @@ impl Reads {
     }
 
     /// Notes a scan of user keys. Call the result with each stored key that is consumed, and with `None` at the end.
-    pub fn on_scan(&self, range: KeyRange, options: ScanOptions) -> impl Fn(Option<&Bytes>) + use<> {
+    pub fn on_scan(&self, subject: Bytes, range: KeyRange, options: ScanOptions) -> impl Fn(Option<&Bytes>) + use<> {
         let (shared, mut notes) = (self.notes.clone(), self.notes.lock());
         let index = notes.scans.len();
         notes.scans.push(Scan {
+            subject,
             range,
             options,
             last: None,
@@ -232,6 +235,7 @@ mod tests {
         ] {
             let (reads, keys_only) = (Reads::new(Isolation::Serializable), false);
             let on_next = reads.on_scan(
+                "a".into(),
                 ("a".."z").into(),
                 ScanOptions {
                     limit,

@@ -31,6 +31,8 @@ pub struct Snapshot {
     ts: Ts,
     deadline: Duration,
     from: ReadFrom,
+    /// True if a program has chosen the timestamp.
+    may_be_ahead: bool,
     /// Set for a reader of stale data. Its keys are in wire form.
     point: Option<Arc<RecoveryPoint>>,
     /// Whether batch gets and scans ask for commit timestamps.
@@ -55,6 +57,7 @@ impl Snapshot {
             ts,
             deadline,
             from: ReadFrom::Leader,
+            may_be_ahead: false,
             point: None,
             needs_commit_ts: false,
             validated: None,
@@ -82,6 +85,11 @@ impl Snapshot {
         self.point.as_ref()?.stale_time_ms
     }
 
+    pub(super) fn chosen_by_program(self) -> Snapshot {
+        let may_be_ahead = self.ts != Ts::MAX;
+        Snapshot { may_be_ahead, ..self }
+    }
+
     pub(super) fn at_recovery_point(self, point: RecoveryPoint) -> Snapshot {
         let keys = self.core.router.form.wire_range(point.keys);
         let point = Some(Arc::new(RecoveryPoint { keys, ..point }));
@@ -98,6 +106,13 @@ impl Snapshot {
         Err(Error::Refused { message })
     }
 
+    async fn check_ts(&self, call: &mut Call) -> Result<(), Error> {
+        if self.may_be_ahead {
+            Box::pin(self.core.router.pd.check_past(call, self.ts)).await?;
+        }
+        Ok(())
+    }
+
     /// Returns the value of `key`, or `None` if it does not exist.
     pub async fn get(&self, key: impl Into<Bytes>) -> Result<Option<Bytes>, Error> {
         let pair = self
@@ -108,6 +123,7 @@ impl Snapshot {
 
     pub(crate) async fn get_wire(&self, call: &mut Call, key: Bytes) -> Result<Option<KvPair>, Error> {
         self.check_keys(|range| range.contains(&key))?;
+        self.check_ts(call).await?;
         loop {
             let request = kvrpcpb::GetRequest {
                 context: Some(self.context().into()),
@@ -144,6 +160,7 @@ impl Snapshot {
 
     pub(crate) async fn batch_get_wire(&self, call: &mut Call, mut keys: BTreeSet<Bytes>) -> Result<Vec<KvPair>, Error> {
         self.check_keys(|range| keys.iter().all(|key| range.contains(key)))?;
+        self.check_ts(call).await?;
         let mut found = Vec::new();
         while !keys.is_empty() {
             let make = |keys: &[Bytes]| kvrpcpb::BatchGetRequest {
@@ -288,6 +305,7 @@ impl Snapshot {
     /// Reads the page at the cursor and advances the cursor.
     pub(super) async fn page_wire(&self, call: &mut Call, cursor: &mut Cursor) -> Result<Vec<KvPair>, Error> {
         self.check_keys(|range| cursor.is_within(range))?;
+        self.check_ts(call).await?;
         let router = &self.core.router;
         loop {
             let make = |page: Page| kvrpcpb::ScanRequest {
@@ -300,6 +318,7 @@ impl Snapshot {
                 reverse: page.options.reverse,
                 ferrite_need_commit_ts: self.needs_commit_ts,
                 ferrite_changed_since: self.changed_since.0,
+                ferrite_page_bytes: page.bytes,
                 ..Default::default()
             };
             let Some((part, mut response)) = cursor.ask(router, call, make).await? else {

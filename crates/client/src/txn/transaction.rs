@@ -29,7 +29,7 @@ use crate::keys::{KeyForm, Pair};
 /// A saved state of a transaction's writes; see [`Transaction::savepoint`].
 #[derive(Clone)]
 pub struct Savepoint {
-    buffer: Buffer,
+    buffer: usize,
     losses: Losses,
 }
 
@@ -205,17 +205,17 @@ impl Transaction {
         }
     }
 
-    /// Saves the writes so far for [`Transaction::rollback_to`]. Copies the write buffer but shares its values.
+    /// Saves the writes so far for [`Transaction::rollback_to`]. The transaction then keeps what each changed key was.
     pub fn savepoint(&self) -> Savepoint {
         Savepoint {
-            buffer: self.buffer.clone(),
+            buffer: self.buffer.savepoint(),
             losses: self.losses.clone(),
         }
     }
 
     /// Undoes the writes since `savepoint`, including lost ones. It must be this transaction's. Locks that were taken since stay.
     pub fn rollback_to(&mut self, savepoint: &Savepoint) {
-        self.buffer.return_to(&savepoint.buffer);
+        self.buffer.return_to(savepoint.buffer);
         self.losses.return_to(&savepoint.losses);
     }
 

@@ -4,6 +4,7 @@ mod apply;
 mod batched_commit;
 mod connect;
 mod database;
+mod drain;
 mod gc;
 mod heartbeat;
 mod locked;

@@ -8,6 +8,7 @@ mod ctl_txn;
 mod fence;
 mod hot_keys;
 mod isolation;
+mod scans;
 mod transfer;
 mod turns;
 mod watch;

@@ -260,7 +260,7 @@ async fn huge_keys_and_messages() {
             .into_inner()
             .error,
     ] {
-        assert_eq!(answer, "key of 16777116 bytes exceeds the limit of 8192");
+        assert_eq!(answer, "key of 16777116 bytes exceeds the limit of 8192 [code=too_large]");
     }
     let status = client
         .raw_put(put("k", vec![0; 16 << 20]))

@@ -339,10 +339,10 @@ table! {
     RawGetRequest { 1: context, 2: key }
     RawPutRequest { 1: context, 2: key, 3: value, 5: ttl, 6: for_cas }
     RawBatchPutRequest { 1: context, 2: pairs }
-    RawScanRequest { 1: context, 2: start_key, 3: limit, 4: key_only, 6: reverse, 7: end_key }
+    RawScanRequest { 1: context, 2: start_key, 3: limit, 4: key_only, 6: reverse, 7: end_key, 1001: ferrite_page_bytes }
     GetRequest { 1: context, 2: key, 3: version, 4: need_commit_ts }
     BatchGetRequest { 1: context, 2: keys, 3: version, 4: need_commit_ts }
-    ScanRequest { 1: context, 2: start_key, 3: limit, 4: version, 5: key_only, 6: reverse, 7: end_key }
+    ScanRequest { 1: context, 2: start_key, 3: limit, 4: version, 5: key_only, 6: reverse, 7: end_key, 1002: ferrite_page_bytes }
     CommitRequest { 1: context, 2: start_version, 3: keys, 4: commit_version, 6: commit_role, 7: primary_key }
     PrewriteRequest {
         1: context, 2: mutations, 3: primary_lock, 4: start_version, 5: lock_ttl, 8: txn_size, 9: for_update_ts,

@@ -125,6 +125,7 @@ async fn dispatch(host: &Host, txn: &Txn, call: &Call, action: TxnAction) -> sto
                 limit: usize::MAX,
                 key_only: false,
                 reverse: false,
+                page_bytes: usize::MAX,
                 sample_step: 0,
                 changed_since: Ts(0),
             };

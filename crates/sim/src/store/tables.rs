@@ -104,6 +104,7 @@ impl Services {
                 limit,
                 key_only,
                 reverse,
+                page_bytes: usize::MAX,
                 with_ttl: false,
             };
             return pairs(self.raw.scan(call, CF, range, scan).await?.decode());
@@ -114,6 +115,7 @@ impl Services {
             limit,
             key_only,
             reverse,
+            page_bytes: usize::MAX,
             sample_step: 0,
             changed_since: Ts(0),
         };

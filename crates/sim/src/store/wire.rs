@@ -153,6 +153,7 @@ async fn scan(txn: &Txn, call: &Call, request: kvrpcpb::ScanRequest) -> Result<k
         limit: request.limit as usize,
         key_only: request.key_only,
         reverse: request.reverse,
+        page_bytes: usize::MAX,
         sample_step: 0,
         changed_since: Ts(request.ferrite_changed_since),
     };

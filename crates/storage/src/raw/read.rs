@@ -35,6 +35,8 @@ pub struct SharedGets {
 pub struct Scan {
     /// The maximum number of pairs per range.
     pub limit: usize,
+    /// The scan stops once its keys and values have this size.
+    pub page_bytes: usize,
     pub key_only: bool,
     pub reverse: bool,
     /// Each pair also has the result of [`Raw::ttl`].
@@ -150,6 +152,7 @@ impl Raw {
         let (api, wall) = (self.api, call.wall);
         let read = move |mut quota: ResponseQuota| async move {
             let (mut slice_timer, mut pairs) = (SliceTimer::default(), Pairs::default());
+            let mut bytes = 0;
             for (lower, upper) in bounds {
                 // There may be many ranges, and each can end with a full batch.
                 slice_timer.batch().await;
@@ -163,7 +166,7 @@ impl Raw {
                     rows.cursor.omit_values();
                 }
                 let end = pairs.len().saturating_add(scan.limit);
-                while pairs.len() < end {
+                while pairs.len() < end && bytes < scan.page_bytes {
                     let has_more = rows.read_batch(api, wall, |key, value, expiry| {
                         let value: &[u8] = if scan.key_only { &[] } else { value };
                         quota.take(key.len() + value.len())?;
@@ -173,7 +176,8 @@ impl Raw {
                             0
                         };
                         pairs.push(key, value, 0, (ttl, 0));
-                        Ok(pairs.len() < end)
+                        bytes += key.len() + value.len();
+                        Ok(pairs.len() < end && bytes < scan.page_bytes)
                     })?;
                     if !has_more {
                         break;

@@ -454,6 +454,7 @@ pub(crate) mod tests {
             limit: 1,
             key_only: false,
             reverse: false,
+            page_bytes: usize::MAX,
             sample_step: 0,
             changed_since: Ts(0),
         };
@@ -483,6 +484,7 @@ pub(crate) mod tests {
             limit: 1,
             key_only: false,
             reverse: false,
+            page_bytes: usize::MAX,
             sample_step: 0,
             changed_since: Ts(0),
         };

@@ -25,6 +25,7 @@ pub struct ScanCollector {
     pub pairs: Pairs,
     pub stats: ReadStats,
     limit: usize,
+    bytes_left: usize,
     sample_step: usize,
     /// The pairs and locked keys so far, including those that sampling has left out.
     rows: usize,
@@ -120,12 +121,13 @@ fn error_bytes(error: &KeyError) -> usize {
 }
 
 impl ScanCollector {
-    /// Collects every `sample_step`-th pair and all locked keys, up to `limit` in total.
-    pub fn new(limit: usize, sample_step: usize, quota: ResponseQuota) -> ScanCollector {
+    /// Collects every `sample_step`-th pair and all locked keys, up to `limit` in total or until they have `page_bytes`.
+    pub fn new(limit: usize, page_bytes: usize, sample_step: usize, quota: ResponseQuota) -> ScanCollector {
         ScanCollector {
             pairs: Pairs::default(),
             stats: ReadStats::default(),
             limit,
+            bytes_left: page_bytes,
             sample_step,
             rows: 0,
             has_ended: false,
@@ -134,7 +136,7 @@ impl ScanCollector {
     }
 
     pub fn is_complete(&self) -> bool {
-        self.has_ended || self.pairs.len() >= self.limit
+        self.has_ended || self.pairs.len() >= self.limit || self.bytes_left == 0
     }
 
     /// Reads a bounded part of the scan. A lock becomes the error of its key, and any other error fails the whole request.
@@ -160,6 +162,7 @@ impl ScanCollector {
     fn add(&mut self, key: &[u8], value: &[u8], times: Times) -> Result<()> {
         if self.sample_step <= 1 || self.rows.is_multiple_of(self.sample_step) {
             self.quota.take(key.len() + value.len())?;
+            self.bytes_left = self.bytes_left.saturating_sub(key.len() + value.len());
             self.pairs.push(key, value, times.commit_ts.0, times.expires_at.to_wire());
             self.stats.keys += 1;
             self.stats.bytes += (codec::encoded_len(key.len()) + value.len()) as u64;

@@ -41,6 +41,8 @@ pub struct Scan {
     pub end: Bytes,
     /// The maximum number of pairs.
     pub limit: usize,
+    /// The scan stops once its keys and values have this size.
+    pub page_bytes: usize,
     pub key_only: bool,
     pub reverse: bool,
     /// Returns only every n-th pair. Zero and one return all pairs.
@@ -188,7 +190,7 @@ impl Txn {
     }
 
     /// Returns at most `scan.limit` pairs, including locked ones, from the part of the range in the call's region. Fewer pairs
-    /// mean that the region is exhausted.
+    /// and fewer than `scan.page_bytes` mean that the region is exhausted.
     pub async fn scan(&self, call: &Call, scan: Scan, mut options: ReadOptions) -> Result<Pairs> {
         let (lower, upper) = if scan.reverse {
             (&scan.end, &scan.start)
@@ -221,7 +223,7 @@ impl Txn {
         }
         let read = move |quota| async move {
             let mut slice_timer = SliceTimer::default();
-            let mut collector = ScanCollector::new(scan.limit, scan.sample_step, quota);
+            let mut collector = ScanCollector::new(scan.limit, scan.page_bytes, scan.sample_step, quota);
             let mode = mvcc::Scan {
                 reverse: scan.reverse,
                 key_only: scan.key_only,

@@ -149,7 +149,8 @@ impl Transaction {
         relies_on_values: bool,
     ) -> BoxStream<'static, Result<Pair, Error>> {
         let form = self.form();
-        let wire_range = form.wire_range(range.clone());
+        let whole = form.wire_range(range.clone());
+        let wire_range = self.buffer.skip_gaps(whole.clone(), options.reverse);
         let own = self.buffer.range(&wire_range).into_iter();
         let own: Own = own.filter_map(|(key, value)| Some((form.user(&key)?, value))).collect();
         let is_within = |key: &&Bytes| wire_range.end.is_empty() || **key < wire_range.end;
@@ -163,22 +164,36 @@ impl Transaction {
         // Stored pairs that turn out to be deleted must not count towards the limit.
         let may_be_deleted = own.values().filter(|value| value.is_none()).count() + locked.len();
         let limit = options.limit.saturating_add(may_be_deleted);
-        let stored = self.scan_snapshot(range, ScanOptions { limit, ..options }, relies_on_values);
+        let mut on_first = (may_be_deleted > 0).then(|| self.buffer.gaps().on_scan(whole.clone(), options.reverse));
+        // A bound that has moved is that of a gap, which is a key or its successor.
+        let user = |bound: &Bytes, wire: &Bytes, user: Bytes| form.user(bound).filter(|_| bound != wire).unwrap_or(user);
+        let rest = KeyRange {
+            start: user(&wire_range.start, &whole.start, range.start.clone()),
+            end: user(&wire_range.end, &whole.end, range.end),
+        };
+        let stored = self.scan_snapshot(range.start, rest, ScanOptions { limit, ..options }, relies_on_values);
         let locked = (!locked.is_empty()).then(|| (locked, self.under_locks()));
         let merge = Merge::new(own, locked, stored, options);
-        let end = self.losses.end.clone();
+        let (end, core) = (self.losses.end.clone(), self.core.clone());
         // An error does not count towards the limit, because the scan can resume.
         stream::unfold((merge, options.limit), |(mut merge, left)| async move {
             let pair = if left > 0 { merge.next().await? } else { return None };
             let left = left - usize::from(pair.is_ok());
             Some((pair, (merge, left)))
         })
+        .inspect_ok(move |(key, _)| {
+            if let Some(on_first) = on_first.take() {
+                on_first(core.router.form.wire(key.clone()));
+            }
+        })
         .inspect_err(move |error| end.on_error(error))
         .boxed()
     }
 
+    /// `subject` is the start of the range that the caller has asked for.
     fn scan_snapshot(
         &self,
+        subject: Bytes,
         range: KeyRange,
         options: ScanOptions,
         relies_on_values: bool,
@@ -189,7 +204,7 @@ impl Transaction {
         };
         let mut pairs = scan::pairs(pages, Cursor::new(self.form().wire_range(range.clone()), options));
         if let Some(seat) = self.seat_before_snapshot().cloned() {
-            let (start, deadline) = (self.wire(range.start.clone()), self.deadline);
+            let (start, deadline) = (self.wire(subject.clone()), self.deadline);
             let after_wait = async move {
                 seat.before_first_read(&[start], deadline).await;
                 pairs
@@ -197,14 +212,14 @@ impl Transaction {
             pairs = stream::once(after_wait).flatten().boxed();
         }
         if !self.reads.is_serializable {
-            let mut unnoted = self.seat.is_some().then(|| (self.reads.clone(), range.start));
+            let mut unnoted = self.seat.is_some().then(|| (self.reads.clone(), subject));
             return Box::pin(pairs.inspect_ok(move |pair: &Pair| {
                 if let Some((reads, start)) = unnoted.take() {
                     reads.on_head(start, &pair.0);
                 }
             }));
         }
-        let on_next = self.reads.on_scan(range, options);
+        let on_next = self.reads.on_scan(subject, range, options);
         Box::pin(stream::poll_fn(move |context| {
             let next = pairs.poll_next_unpin(context);
             match &next {

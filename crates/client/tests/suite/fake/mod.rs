@@ -68,6 +68,8 @@ pub struct Fake {
     /// The calls of `BatchScanRegions`, and those of all region lookups.
     pub batch_scans: AtomicU64,
     pub lookups: AtomicU64,
+    /// The pairs that transactional scans have returned.
+    pub scanned_pairs: AtomicU64,
     pub requests: AtomicU64,
     /// Puts and swaps that were carried out.
     pub writes: AtomicU64,
@@ -148,6 +150,7 @@ impl Fake {
             batch_scan_error: Mutex::new(None),
             batch_scans: AtomicU64::new(0),
             lookups: AtomicU64::new(0),
+            scanned_pairs: AtomicU64::new(0),
             requests: AtomicU64::new(0),
             writes: AtomicU64::new(0),
             batches: AtomicU64::new(0),

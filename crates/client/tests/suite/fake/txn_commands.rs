@@ -163,6 +163,9 @@ impl FakeStore {
                 read.reverse();
             }
             read.truncate(request.limit as usize);
+            self.fake
+                .scanned_pairs
+                .fetch_add(read.len() as u64, std::sync::atomic::Ordering::SeqCst);
             let mut pairs: Vec<_> = read.into_iter().map(|(key, read)| pair(key, read)).collect();
             if request.key_only {
                 pairs.iter_mut().for_each(|pair| pair.value = Bytes::new());

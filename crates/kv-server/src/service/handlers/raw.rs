@@ -145,6 +145,7 @@ impl Handler for RawBatchScanRequest {
             limit: each_limit as usize,
             key_only,
             reverse,
+            page_bytes: usize::MAX,
             with_ttl: false,
         };
         let work = |call| async move { handlers.raw.batch_scan(&call, &cf, ranges, scan).await };

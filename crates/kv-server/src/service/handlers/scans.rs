@@ -98,6 +98,7 @@ impl Handler for Encoded<ScanRequest> {
             sample_step,
             ferrite_need_commit_ts,
             ferrite_changed_since,
+            ferrite_page_bytes,
         } = self.0;
         let mut options = wire::read_options(context.as_deref(), version);
         if ferrite_need_commit_ts {
@@ -107,6 +108,7 @@ impl Handler for Encoded<ScanRequest> {
             start: start_key,
             end: end_key,
             limit: limit as usize,
+            page_bytes: page_bytes(ferrite_page_bytes),
             key_only,
             reverse,
             sample_step: sample_step as usize,
@@ -156,10 +158,12 @@ impl Handler for Encoded<RawScanRequest> {
             reverse,
             end_key,
             ferrite_need_ttl,
+            ferrite_page_bytes,
         } = self.0;
         let range = KeyRange { start_key, end_key };
         let scan = storage::raw::Scan {
             limit: limit as usize,
+            page_bytes: page_bytes(ferrite_page_bytes),
             key_only,
             reverse,
             with_ttl: ferrite_need_ttl,
@@ -171,6 +175,10 @@ impl Handler for Encoded<RawScanRequest> {
     fn needs_region_error(&self) -> bool {
         self.0.needs_region_error()
     }
+}
+
+fn page_bytes(wire: u32) -> usize {
+    if wire == 0 { usize::MAX } else { wire as usize }
 }
 
 /// A reverse scan starts at its upper bound. If that is open, Ferrite's client sends a bound above every valid key.

@@ -292,7 +292,7 @@ async fn malformed_requests() {
                 key: long.clone(),
                 ..Default::default()
             }),
-            "key of 8193 bytes exceeds the limit of 8192",
+            "key of 8193 bytes exceeds the limit of 8192 [code=too_large]",
         ),
         (
             Request::RawPut(RawPutRequest {
@@ -300,7 +300,7 @@ async fn malformed_requests() {
                 key: vec![0; 16 << 20].into(),
                 ..Default::default()
             }),
-            "key of 16777216 bytes exceeds the limit of 8192",
+            "key of 16777216 bytes exceeds the limit of 8192 [code=too_large]",
         ),
         (
             Request::RawDelete(RawDeleteRequest {
@@ -308,7 +308,7 @@ async fn malformed_requests() {
                 key: long.clone(),
                 ..Default::default()
             }),
-            "key of 8193 bytes exceeds the limit of 8192",
+            "key of 8193 bytes exceeds the limit of 8192 [code=too_large]",
         ),
         (
             Request::RawBatchPut(RawBatchPutRequest {
@@ -316,7 +316,7 @@ async fn malformed_requests() {
                 pairs: vec![pair(&text("a")), pair(&long)],
                 ..Default::default()
             }),
-            "key of 8193 bytes exceeds the limit of 8192",
+            "key of 8193 bytes exceeds the limit of 8192 [code=too_large]",
         ),
         (
             Request::RawGet(RawGetRequest {

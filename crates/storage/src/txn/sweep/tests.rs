@@ -118,6 +118,7 @@ async fn every_read_reports_the_expiry_and_obeys_it() {
             limit: 9,
             key_only: true,
             reverse: false,
+            page_bytes: usize::MAX,
             sample_step: 0,
             changed_since: Ts(0),
         };
