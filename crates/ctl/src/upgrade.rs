@@ -78,7 +78,13 @@ pub async fn run(args: &Args, out: &mut Output<impl Write>, upgrade: &UpgradeArg
             }
         }
     };
-    let is_finished = survey.check_recorded(TARGET).is_ok();
+    let mut is_finished = survey.check_recorded(TARGET).is_ok();
+    if is_finished && Decisions::are_pending(args).await? {
+        eprintln!(
+            "the cluster is still open, because nobody has decided about its clients: run `ferrite ctl upgrade finish --yes`"
+        );
+        is_finished = false;
+    }
     print(out, &survey, is_finished)?;
     Ok(is_finished)
 }

@@ -74,7 +74,7 @@ impl SecurityConfig {
             is_open_by_choice: self.open_access,
             encrypts: self.encryption.is_on(),
             starts_encryption: self.encryption.is_on() && may_start_encryption,
-            seen_names: Vec::new(),
+            ..NodeSecurity::default()
         }
     }
 

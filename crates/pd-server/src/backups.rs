@@ -117,6 +117,7 @@ impl BackupSchedules for ScheduleService {
     }
 
     async fn claim(&self, call: Call<ClaimRequest>) -> Result<Response<Assignments>, Status> {
+        net::tenants::Caller::of(&call).note_agent();
         let ClaimRequest { cluster_id, agent } = call.into_inner();
         let agent = agent.unwrap_or_default();
         let id = agent.id;

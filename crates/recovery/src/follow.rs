@@ -132,6 +132,7 @@ impl Follower<'_> {
             id: log_id.unwrap_or_default(),
             place: place_of(&self.options.to),
             recoverable_ts: Ts(0),
+            has_key: self.options.to.key().is_some(),
         };
         let job = Job::new(Work::Log(log), self.options.to.to_string(), destination.header.spans.clone());
         let (outcome, own_quiet) = (Outcome::default(), Quiet::new(self.options.interval));

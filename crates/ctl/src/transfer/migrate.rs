@@ -38,9 +38,12 @@ pub struct MigrateArgs {
     /// keyspaces.
     #[arg(long, hide = true, requires = "standby", conflicts_with_all = ["txn", "start", "end", "prefix", "ttl", "from_keyspace"])]
     all: bool,
-    /// With --follow, do not copy the source's grants and quotas.
-    #[arg(long, hide = true, requires = "follow")]
+    /// Copy from a cluster that enforces grants into an open one.
+    #[arg(long)]
     skip_grants: bool,
+    /// Copy from a cluster that encrypts into one that does not.
+    #[arg(long)]
+    allow_unencrypted: bool,
     /// The file that records progress. It is deleted at the end.
     #[arg(long, value_name = "FILE", default_value = "ferrite-migrate.json")]
     checkpoint: PathBuf,
@@ -74,6 +77,7 @@ pub async fn run(global: &crate::Args, out: &mut Output<impl Write>, args: &Migr
             scope,
             ttl,
             skip_grants: args.skip_grants,
+            allow_unencrypted: args.allow_unencrypted,
             overwrite,
             allow_empty,
             ..FollowOptions::default()
@@ -90,6 +94,8 @@ pub async fn run(global: &crate::Args, out: &mut Output<impl Write>, args: &Migr
             checkpoint: args.checkpoint.clone(),
             overwrite,
             allow_empty,
+            skip_grants: args.skip_grants,
+            allow_unencrypted: args.allow_unencrypted,
         },
         notify: &print_notices(),
     };

@@ -4,8 +4,9 @@
 //! each before the level rises. The decisions can be recorded only afterwards, so a repetition of the command makes them again.
 
 use anyhow::{Result, ensure};
-use proto::ferrite_agent::Spec;
+use pd::jobs::Work;
 use proto::ferrite_agent::edit::Kind as Edit;
+use proto::ferrite_agent::{Schedule, Spec};
 use proto::ferrite_tenant::change::Kind;
 use proto::ferrite_tenant::grant::Scope;
 use proto::ferrite_tenant::{Access, Enforcement, SetSecurity};
@@ -25,7 +26,7 @@ pub struct Choices {
     /// Keep letting every certificate use all data, until `ferrite ctl grants on`.
     #[arg(long, conflicts_with_all = ["grant", "deny"])]
     stay_open: bool,
-    /// Let the schedules without a key keep writing the data of a cluster that encrypts in plain text.
+    /// Let the schedules and logs without a key keep writing the data of a cluster that encrypts in plain text.
     #[arg(long)]
     allow_unencrypted: bool,
 }
@@ -67,6 +68,16 @@ impl Decisions {
         } else if is_open && (has_choice || (policy.enforcement() == Enforcement::Unset && !survey.is_open_by_choice)) {
             let mut names = ungranted(&policy, &survey);
             names.retain(|name| !choices.grant.contains(name) && !choices.deny.contains(name));
+            let mut agents = survey.agent_names.clone();
+            agents.retain(|name| !choices.deny.contains(name));
+            names.retain(|name| !agents.contains(name));
+            if obstacle.is_empty() && !agents.is_empty() {
+                questions.push(format!(
+                    "these names run backup agents, which would stop without the admin role: {}. List each in \
+                     security.admin-allowed-cn beside your own, or pass it to --deny",
+                    quoted(&agents)
+                ));
+            }
             if !obstacle.is_empty() {
                 questions.push(format!(
                     "the cluster cannot be closed, because {obstacle}: correct that, or pass --stay-open"
@@ -102,6 +113,9 @@ impl Decisions {
         let starts_encryption = survey.starts_encryption && policy.security().encryption() == Enforcement::Unset;
         if starts_encryption || policy.requires_encryption() {
             let (backups, _) = schedules::Link::connect(&crate::site(args)).await?.list().await?;
+            if starts_encryption && !choices.allow_unencrypted {
+                questions.extend(question_about_logs(args, &backups.schedules).await?);
+            }
             for schedule in backups.schedules.iter().filter(|schedule| schedule.is_plain_by_default()) {
                 let spec = Spec {
                     allows_unencrypted: true,
@@ -126,6 +140,18 @@ impl Decisions {
         Ok(Decisions { questions, ..decisions })
     }
 
+    /// Returns true if the cluster is still open only because `upgrade finish` was interrupted.
+    pub async fn are_pending(args: &Args) -> Result<bool> {
+        if crate::options(args).tls.is_none() {
+            return Ok(false);
+        }
+        // Only an admin can finish the upgrade, or learn this.
+        let Ok((policy, survey)) = Link::connect(args).await?.survey().await else {
+            return Ok(false);
+        };
+        Ok(!policy.enforces_grants() && policy.enforcement() == Enforcement::Unset && !survey.is_open_by_choice)
+    }
+
     /// Call it once the level has risen.
     pub async fn record(self, args: &Args) -> Result<()> {
         for (name, spec) in self.schedules {
@@ -140,4 +166,19 @@ impl Decisions {
         }
         Ok(())
     }
+}
+
+/// A log outside a schedule records no consent, so its command needs that at its next start.
+async fn question_about_logs(args: &Args, schedules: &[Schedule]) -> Result<Option<String>> {
+    let cluster = crate::connect_for_job(args).await?;
+    let mut jobs = recovery::lease::list(&cluster).await?.running;
+    jobs.retain(|job| matches!(&job.work, Work::Log(log) if !log.has_key));
+    jobs.retain(|job| !schedules.iter().any(|schedule| job.belongs_to(schedule)));
+    Ok((!jobs.is_empty()).then(|| {
+        format!(
+            "the cluster encrypts its data, but these logs may be in plain text: {}. Run each `backup follow` with this release and a \
+             key, or pass --allow-unencrypted both here and to that command",
+            quoted(&Vec::from_iter(jobs.into_iter().map(|job| job.subject)))
+        )
+    }))
 }

@@ -415,8 +415,8 @@ async fn wait_for_leader(handle: &Handle) -> anyhow::Result<()> {
             return Ok(());
         }
         info!(
-            "PD has no leader yet: a majority of its members must be up and connected; if their data is lost, run `ferrite ctl \
-             offline unsafe-recover-pd` on a survivor"
+            "PD has no leader yet: a majority of its members must be up and connected, and with TLS list each other in \
+             security.peer-allowed-cn; if their data is lost, run `ferrite ctl offline unsafe-recover-pd` on a survivor"
         );
     }
 }

@@ -100,6 +100,13 @@ impl Caller {
         self.0.as_ref()?.registry.obstacle()
     }
 
+    /// Notes that the caller runs a backup agent, which needs more than a grant once the cluster is closed.
+    pub fn note_agent(&self) {
+        if let Some(identity) = &self.0 {
+            identity.registry.on_agent(&identity.names);
+        }
+    }
+
     /// Returns true if the listener that has accepted this caller enforces grants, whether or not they confine this caller.
     pub fn are_grants_enforced(&self) -> bool {
         self.0.as_ref().is_some_and(|identity| identity.registry.is_enforced())

@@ -17,6 +17,8 @@ pub(super) struct Settings {
     /// Without the names that were seen.
     configured: NodeSecurity,
     seen: BTreeSet<String>,
+    /// A subset of `seen`.
+    agents: BTreeSet<String>,
 }
 
 impl Registry {
@@ -55,10 +57,16 @@ impl Registry {
         }
     }
 
+    pub(super) fn on_agent(&self, names: &[String]) {
+        let Settings { seen, agents, .. } = &mut *self.0.settings.lock();
+        agents.extend(names.iter().filter(|name| seen.contains(*name)).cloned());
+    }
+
     pub(super) fn report(&self) -> NodeSecurity {
         let settings = self.0.settings.lock();
         NodeSecurity {
             seen_names: settings.seen.iter().cloned().collect(),
+            agent_names: settings.agents.iter().cloned().collect(),
             ..settings.configured.clone()
         }
     }

@@ -36,12 +36,14 @@ pub(super) fn combine(reports: &[Report<'_>], implied: &Security) -> Survey {
         roles.extend(&node.monitors);
     }
     let seen = BTreeSet::from_iter(settings(reports).flat_map(|node| &node.seen_names));
+    let agents = BTreeSet::from_iter(settings(reports).flat_map(|node| &node.agent_names));
     let labels = |is_selected: fn(&Option<ConfirmResponse>) -> bool| {
         let selected = reports.iter().filter(|(_, response)| is_selected(response));
         Vec::from_iter(BTreeSet::from_iter(selected.map(|(label, _)| (*label).to_owned())))
     };
     Survey {
         client_names: seen.difference(&roles).map(|&name| name.clone()).collect(),
+        agent_names: agents.difference(&roles).map(|&name| name.clone()).collect(),
         role_names: roles.into_iter().cloned().collect(),
         silent_nodes: labels(Option::is_none),
         plain_nodes: labels(|response| {

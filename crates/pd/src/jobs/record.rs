@@ -52,9 +52,12 @@ impl Job {
             gc_barrier: job.gc_barrier,
             log_id: String::new(),
             log_place: 0,
+            log_has_key: false,
         };
         match job.work {
-            Work::Log(Log { id, place, .. }) => (record.log_id, record.log_place) = (id, place),
+            Work::Log(Log { id, place, has_key, .. }) => {
+                (record.log_id, record.log_place, record.log_has_key) = (id, place, has_key)
+            }
             Work::Restore { log_place, .. } => record.log_place = log_place,
             Work::Fence(_) => SWITCHED_OVER.clone_into(&mut record.phase),
             Work::Unknown(name) => record.kind = name,
@@ -84,6 +87,7 @@ fn work_of(record: &Record) -> Work {
             id: record.log_id.clone(),
             place: record.log_place,
             recoverable_ts: Ts(record.recoverable_ts),
+            has_key: record.log_has_key,
         }),
         Kind::Restore => Work::Restore {
             snapshot_ts,

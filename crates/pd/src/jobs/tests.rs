@@ -99,6 +99,7 @@ fn phases() -> Vec<(Record, Work)> {
                 id,
                 place,
                 recoverable_ts,
+                has_key: false,
             }),
         ),
         (record("restore", 5, &()), restore(0, RestorePhase::Clearing)),

@@ -65,6 +65,8 @@ pub struct Log {
     pub place: u64,
     /// The latest timestamp that the log can restore, or zero.
     pub recoverable_ts: Ts,
+    /// False in the records of release 0.6.0.
+    pub has_key: bool,
 }
 
 #[derive(Clone, Debug, PartialEq)]

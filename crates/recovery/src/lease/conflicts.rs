@@ -63,6 +63,7 @@ mod tests {
                     id,
                     place,
                     recoverable_ts,
+                    has_key: false,
                 }),
                 &[Span::default()],
             )

@@ -13,11 +13,13 @@
 use std::collections::{BTreeSet, HashSet};
 
 use backup::directory::Directory;
+use backup::error::Defect;
 use backup::log::{self, newest};
 use backup::ownership::{Branch, Ownership};
 use backup::policy::Record;
-use backup::stored::is_removed;
+use backup::stored::{Entry, is_removed};
 use backup::{Error, ReadOptions, Result, catalog, policy};
+use base::Ts;
 use proto::ferrite_backup::{LogHeader, LogTenants, Span};
 use proto::ferrite_tenant::change::Kind;
 use proto::ferrite_tenant::grant::Scope;
@@ -95,7 +97,7 @@ impl SavedPolicy {
         let (mut records, mut errors) = (Vec::new(), Vec::new());
         for (location, cluster_id) in source.neighbors.iter().cloned() {
             let parent = Directory::open(location)?;
-            let (found, failures) = records_of_backups(&parent, cluster_id).await;
+            let (found, failures) = records_of_backups(&parent, cluster_id, source.summary.snapshot_ts).await;
             records.extend(found);
             errors.extend(failures);
             let directory = parent.join(log::DIRECTORY)?;
@@ -173,7 +175,7 @@ impl Access {
             && let Some(node) = tenants::find_plain_node(cluster).await?
         {
             return Err(Error::Infeasible(format!(
-                "the backup's cluster encrypts its data, but {node} may not; see docs/operate/encrypt.md, or pass --allow unencrypted"
+                "the backup's cluster encrypts its data, but {node} is not known to have a master key; see docs/operate/encrypt.md, or pass --allow unencrypted"
             )));
         }
         let current = Tenants::read(cluster).await?;
@@ -272,7 +274,7 @@ impl Access {
         } else if saved.enforces_grants() && !is_closed && !target.is_origin {
             let reason = target.reason_to_stay_open.as_deref().unwrap_or("its grants were turned off");
             return Err(Error::Infeasible(format!(
-                "{}; run `ferrite ctl grants on` first, or pass --skip grants",
+                "{}; close this cluster first (docs/operate/secure.md), or pass --skip grants",
                 tenants::exposure(reason)
             )));
         }
@@ -326,13 +328,38 @@ impl Access {
 }
 
 /// Returns the policies of the cluster's backups in `parent`, and the errors that may hide others.
-async fn records_of_backups(parent: &Directory, cluster_id: u64) -> (Vec<Record>, Vec<Error>) {
+async fn records_of_backups(parent: &Directory, cluster_id: u64, restored_ts: Ts) -> (Vec<Record>, Vec<Error>) {
     let backups = match catalog::list(&parent.location, &ReadOptions::default()).await {
         Ok(backups) => backups,
         Err(error) => return (Vec::new(), vec![error]),
     };
+    let is_plain = |entry: &Entry| {
+        matches!(
+            entry.summary,
+            Err(Error::File {
+                defect: Defect::NotEncrypted,
+                ..
+            })
+        )
+    };
+    let mut earlier = Vec::new();
+    // Anyone can write a plain backup, so its grants never count. One from before the encryption has no newer ones anyway.
+    if backups.iter().any(is_plain) {
+        let plain = catalog::list(&parent.location.clone().with_key(None), &ReadOptions::default()).await;
+        let is_earlier = |entry: &Entry| entry.summary.as_ref().is_ok_and(|summary| summary.snapshot_ts < restored_ts);
+        earlier.extend(
+            plain
+                .into_iter()
+                .flatten()
+                .filter(is_earlier)
+                .map(|entry| entry.location.to_string()),
+        );
+    }
     let (mut records, mut errors) = (Vec::new(), Vec::new());
     for entry in backups.into_iter().filter(|entry| !entry.is_foreign) {
+        if is_plain(&entry) && earlier.contains(&entry.location.to_string()) {
+            continue;
+        }
         match (entry.summary, entry.header) {
             // A backup that has lost a data file still proves a revocation.
             (Ok(_), Some(header)) if header.cluster_id == cluster_id => records.extend(header.policy.map(|policy| Record {

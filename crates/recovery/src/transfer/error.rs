@@ -123,10 +123,12 @@ pub enum Error {
     NoAdminRole { cluster: &'static str },
     #[error("TiKV cannot reject other clients, whose writes the standby may lose; to accept that, pass --allow-unprotected")]
     TikvTarget,
-    #[error("the source encrypts its data, but {node} may not; see docs/operate/encrypt.md, or pass --allow-unencrypted")]
+    #[error(
+        "the source encrypts its data, but {node} is not known to have a master key; see docs/operate/encrypt.md, or pass --allow-unencrypted"
+    )]
     PlainTarget { node: String },
     #[error(
-        "{}; run `ferrite ctl grants on` here, or pass --skip-grants",
+        "{}; close this cluster first (docs/operate/secure.md), or pass --skip-grants",
         crate::tenants::exposure(reason)
     )]
     OpenTarget { reason: String },

@@ -7,6 +7,7 @@ use backup::Progress;
 use base::Ts;
 use client::KeyRange;
 use pd::jobs::{self, Work};
+use proto::ferrite_tenant::Policy;
 
 use super::checkpoint::{Checkpoint, HexKey, Job};
 use super::checks::{check_pair, check_source, first_key};
@@ -15,6 +16,7 @@ use super::source::Source;
 use super::{Comparison, Dataset, Error, Notice, Notify, Record, Result, Totals, TtlPolicy, target, verify};
 use crate::Selection;
 use crate::lease::{Describe, Lease};
+use crate::tenants::{self, Tenants};
 use crate::text::excerpt;
 
 /// How long the source keeps the snapshot of an interrupted migration.
@@ -30,6 +32,10 @@ pub struct MigrateOptions {
     pub overwrite: bool,
     /// Succeed even if the source has no data in the range.
     pub allow_empty: bool,
+    /// Copy from a cluster that enforces grants into one that does not.
+    pub skip_grants: bool,
+    /// Copy from a cluster that encrypts into one that does not.
+    pub allow_unencrypted: bool,
 }
 
 /// Copies a range, and then compares it. A repetition resumes an interrupted run.
@@ -69,11 +75,23 @@ impl Describe for Failure {
     }
 }
 
+/// Returns `None` for TiKV, and for a caller that is no admin.
+async fn readable_policy(cluster: &Dataset) -> Result<Option<Policy>> {
+    if cluster.pd().is_tikv() {
+        return Ok(None);
+    }
+    match Tenants::read(&cluster.connections).await.map_err(Error::from) {
+        Err(error) if error.is_denied() => Ok(None),
+        read => Ok(Some(read?.policy)),
+    }
+}
+
 impl Migration<'_> {
     /// Differences are a result, but the job's record counts them as a failure.
     pub async fn run(&self) -> Result<Migrated> {
         let Migration { from, to, options, .. } = *self;
         check_pair(from, to, &options.range).await?;
+        Box::pin(self.check_protection()).await?;
         let spans = vec![Selection::client_span(to.keyspace_id, &options.range, to.is_txn())];
         let subject = format!("cluster {}", from.pd().cluster_id());
         let job = Lease::hold(
@@ -89,6 +107,29 @@ impl Migration<'_> {
             Err(Failure::Differences(migrated)) => Ok(*migrated),
             Err(Failure::Error(error)) => Err(error),
         }
+    }
+
+    /// Fails if the target would expose keys that the source protects. Only an admin of the source learns how it protects them.
+    async fn check_protection(&self) -> Result<()> {
+        let Migration { from, to, options, .. } = *self;
+        let Some(source) = readable_policy(from).await? else {
+            return Ok(());
+        };
+        let target = readable_policy(to).await?;
+        if source.requires_encryption() && !options.allow_unencrypted {
+            let node = match target {
+                Some(_) => tenants::find_plain_node(&to.connections).await?,
+                None => Some("the target".to_owned()),
+            };
+            node.map_or(Ok(()), |node| Err(Error::PlainTarget { node }))?;
+        }
+        // A Ferrite cluster that hides its policy has roles.
+        let is_open = target.map_or(to.pd().is_tikv(), |target| !target.enforces_grants());
+        if source.enforces_grants() && is_open && !options.skip_grants {
+            let reason = "it is open".to_owned();
+            return Err(Error::OpenTarget { reason });
+        }
+        Ok(())
     }
 
     async fn migrate(&self, lease: &Lease<'_>) -> Result<Migrated> {

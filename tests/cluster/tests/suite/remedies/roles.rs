@@ -14,21 +14,25 @@ cases! {
 }
 
 fn cluster_fenced() -> Outcome {
-    switch_over_and_back(&[], ClusterFenced, "standby follow")
+    switch_over_and_back(&[&[]], ClusterFenced, "standby follow")
 }
 
 fn keys_fenced() -> Outcome {
-    switch_over_and_back(&["--raw", "--prefix", "remedy/"], KeysFenced, "Point the applications")
+    let both_kinds = [&["--raw", "--prefix", "remedy/"][..], &["--txn", "--prefix", "remedy/"]];
+    switch_over_and_back(&both_kinds, KeysFenced, "Point the applications")
 }
 
-fn switch_over_and_back(keys: &[&str], fenced: Condition, advice: &str) -> Outcome {
+fn switch_over_and_back(selections: &[&[&str]], fenced: Condition, advice: &str) -> Outcome {
     let (mut site, other) = (Site::start(""), Cluster::one_short(&[]));
     let [here, there] = [&site.cluster, &other].map(|cluster| cluster.endpoints().join(","));
     let follow = |site: &Site, name: &str, target: &Cluster, source: &str| {
-        let process = background(site, name, target, &[&["standby", "follow", "--from", source], keys].concat());
+        let processes = Vec::from_iter(selections.iter().enumerate().map(|(index, keys)| {
+            let args = [&["standby", "follow", "--from", source], *keys].concat();
+            background(site, &format!("{name}-{index}"), target, &args)
+        }));
         let is_ready = || printed(&target.ctl(&["standby", "switch-over", "--from", source])).contains("pass --yes");
         target.wait_until("the standby has caught up", is_ready).unwrap();
-        process
+        processes
     };
     let _forward = follow(&site, "forward", &other, &here);
 

@@ -53,6 +53,18 @@ fn finishing_an_upgrade_asks_about_each_name_and_keeps_the_roles_of_empty_lists(
     secure.admin("upgrade finish --yes");
 }
 
+#[tokio::test]
+async fn an_upgrade_that_has_only_raised_the_level_is_unfinished() {
+    let secure = Secure::start_with(at_previous_level(&[Part::Both]), "v1", |_| NAMES.to_owned());
+    let client = dashboard::Client::new(Dialer::new(Some(&secure.files("ops").client_options())).unwrap());
+    let (leader, level) = (&secure.cluster.endpoints()[0], base::ClusterLevel::NEWEST);
+    wait_until("the level rises", async || client.raise_level(leader, level).await.is_ok()).await;
+    let is_pending = async || stderr(&secure.new_ctl("ops").line("upgrade").must_exit(1)).contains("still open");
+    wait_until("the nodes have recorded the level", is_pending).await;
+    secure.admin("upgrade finish --yes");
+    secure.admin("upgrade");
+}
+
 #[test]
 fn a_cluster_can_stay_open_and_be_closed_later() {
     let secure = Secure::start_with(at_previous_level(&[Part::Both]), "v1", |_| NAMES.to_owned());

@@ -29,8 +29,8 @@ fn from(source: &Secure, name: &str) -> String {
 }
 
 /// Its destination `far` has no key.
-fn start_agent(secure: &Secure) -> Agent {
-    let (Files { ca, cert, key }, url) = (secure.files("ops"), path(secure, "far"));
+fn start_agent(secure: &Secure, name: &str) -> Agent {
+    let (Files { ca, cert, key }, url) = (secure.files(name), path(secure, "far"));
     let config =
         format!("ca-path = {ca:?}\ncert-path = {cert:?}\nkey-path = {key:?}\n[[destinations]]\nname = 'far'\nurl = {url:?}");
     Agent::start("agent", secure.dir.path(), &secure.cluster.endpoints(), &config).unwrap()
@@ -40,6 +40,8 @@ fn start_agent(secure: &Secure) -> Agent {
 fn backups_restores_and_standbys_need_encryption_or_consent() {
     let (source, plain, encrypted) = (start(with_key), start(|_| NAMES.to_owned()), start(with_key));
     source.admin("put --txn card 4111");
+    // The restore of a grant looks for a newer record in the other backups.
+    source.admin("grants add a read --prefix card");
     let (to, key) = (
         path(&source, "backups"),
         format!("--encryption-key-file {}", path(&source, "master.key")),
@@ -60,6 +62,8 @@ fn backups_restores_and_standbys_need_encryption_or_consent() {
         plain.must_refuse(line, "--allow unencrypted");
     }
     plain.must_refuse(&format!("standby follow {}", from(&source, "ops")), "--allow-unencrypted");
+    let migrate = format!("data migrate --txn --checkpoint {to}/checkpoint {}", from(&source, "ops"));
+    plain.must_refuse(&migrate, "--allow-unencrypted");
     plain.new_ctl("ops").line("get --txn card").must_exit(1);
     plain.admin(&format!("{restore} --allow unencrypted"));
     encrypted.admin(&restore);
@@ -82,6 +86,7 @@ fn a_restore_and_a_standby_fail_where_grants_would_be_lost() {
     let follow = |name| format!("standby follow --txn --prefix a/ {}", from(&source, name));
     open.must_refuse(&follow("ops"), "--skip-grants");
     open.must_refuse(&follow("a"), "--allow-unprotected");
+    open.must_refuse(&follow("ops").replace("standby follow", "data migrate"), "--skip-grants");
     open.new_ctl("b").line("get --txn a/card").must_exit(1);
 
     // The way out that the error names.
@@ -125,7 +130,7 @@ fn a_node_without_a_key_does_not_join() {
 fn a_new_schedule_needs_a_key() {
     let secure = start(with_key);
     secure.admin("backup schedule create early --to far --every 1d");
-    let _agent = start_agent(&secure);
+    let _agent = start_agent(&secure, "ops");
     let run = secure.ctl("ops", "backup schedule run early --wait");
     assert!(String::from_utf8_lossy(&run.stdout).contains("plain text"), "{run:?}");
     assert!(!Path::new(&path(&secure, "far/early")).exists());
@@ -137,7 +142,7 @@ fn a_new_schedule_needs_a_key() {
 #[test]
 fn an_upgrade_asks_about_a_plain_schedule_and_never_stops_it() {
     let secure = Secure::start_with(at_previous_level(&[Part::Both]), "v1", with_key);
-    let _agent = start_agent(&secure);
+    let _agent = start_agent(&secure, "ops");
     secure.admin("backup schedule create nightly --to far --every 1d");
     secure.admin("backup schedule run nightly --wait");
     secure.must_refuse("upgrade finish --yes", "plain text: nightly");
@@ -148,6 +153,26 @@ fn an_upgrade_asks_about_a_plain_schedule_and_never_stops_it() {
     );
     secure.admin("backup schedule run nightly --wait");
     secure.admin("upgrade finish --yes");
+}
+
+#[test]
+fn an_upgrade_asks_about_a_plain_log_and_gives_no_agent_a_mere_grant() {
+    let without_lists = |dir: &Path| with_key(dir).replace(NAMES, "[security]\n");
+    let secure = Secure::start_with(at_previous_level(&[Part::Both]), "v1", without_lists);
+    let _agent = start_agent(&secure, "a");
+    secure.admin("backup schedule create nightly --to far --every 1d");
+    secure.admin("backup schedule run nightly --wait");
+    secure.must_refuse("upgrade finish --yes --grant a --allow-unencrypted", "run backup agents");
+
+    let log = path(&secure, "log");
+    let mut follow = secure
+        .new_ctl("ops")
+        .line(&format!("backup follow --to {log}"))
+        .into_command();
+    let _follower = testkit::Process::start("follower", &mut follow, secure.dir.path()).unwrap();
+    let is_listed = || stderr(&secure.ctl("ops", "upgrade finish --yes")).contains(&format!("plain text: {log:?}"));
+    secure.cluster.wait_until("the log is listed", is_listed).unwrap();
+    secure.admin("upgrade finish --yes --deny a --allow-unencrypted");
 }
 
 #[tokio::test]

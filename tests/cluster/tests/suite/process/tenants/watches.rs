@@ -7,7 +7,7 @@ use proto::kvrpcpb::{ApiVersion, PrewriteRequest};
 use test_cluster::{Part, TIMEOUT};
 
 use super::locks::{LONG_TTL_MS, Steps};
-use super::{NAMES, Secure, keyspace};
+use super::{NAMES, OPEN, Secure, keyspace};
 
 /// Writes `key`, and waits until `watch` delivers it.
 async fn must_deliver(client: &TxnClient, key: &'static str, watch: &mut Watch) {
