@@ -7,6 +7,7 @@ import inspect
 import os
 from collections.abc import Callable, Iterable, Iterator
 from datetime import timedelta
+from itertools import starmap
 from typing import Any, Literal, Self, TypeVar, Unpack, overload
 
 from . import codec
@@ -180,7 +181,7 @@ def with_absolute_paths(endpoints: Endpoints, options: dict[str, Any]) -> tuple[
 
 def _finished(result: T) -> T:
     """Rejects the result of a transaction's function if its work would happen only after the commit, or never."""
-    if inspect.isgenerator(result):
+    if inspect.isgenerator(result) or isinstance(result, starmap):
         raise TypeError("the function of run() returned a scan or a generator, which would run after the commit: return a list")
     if inspect.iscoroutine(result):
         result.close()
