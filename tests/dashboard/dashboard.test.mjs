@@ -268,7 +268,8 @@ describe('a cluster with TLS', () => {
       admin-allowed-cn = ["admin"]`;
     const masterKey = 'encryption.master-key = { type = "command", command = ["printf", "%064d", "7"] }';
     await cluster.start('strict', { config: `${config}\n${masterKey}` });
-    await cluster.start('open', { role: 'store', config: `${config}\nstatus-client-cert = false` });
+    const plain = 'encryption.data-encryption-method = "plaintext"';
+    await cluster.start('open', { role: 'store', config: `${config}\nstatus-client-cert = false\n${plain}` });
     browser = await launchBrowser();
   });
   after(() => Promise.all([browser?.close(), cluster.stop()]));
