@@ -122,7 +122,9 @@ async fn measure(args: &Args, work: Work) -> Result<Vec<Round>> {
         deadline: DEADLINE,
         ..ClientOptions::default()
     };
-    let txns = TxnClient::connect(&[&cluster.pd_address], options).await?;
+    let txns = TxnClient::connect(&[&cluster.pd_address], options)
+        .await?
+        .with_isolation(client::Isolation::Snapshot);
     if matches!(work, Work::ConditionalPut | Work::Serializable | Work::OneStep) {
         load_keys(&txns, args.clients).await?;
     }
@@ -298,7 +300,7 @@ impl Client {
             Work::Insert => (vec![Check::absent(key.clone())], Mutation::put(key, VALUE)),
             Work::Serializable | Work::OneStep => unreachable!("it has no batch"),
         };
-        let applied = self.txns.apply(checks, vec![mutation]).await?;
+        let applied = self.txns.try_apply(checks, vec![mutation]).await?;
         ensure!(matches!(applied, Applied::Committed { .. }), "a check failed: {applied:?}");
         Ok(())
     }

@@ -177,7 +177,7 @@ impl Subject {
             generators.insert(data, generator);
         }
         if layout == Layout::Flushed {
-            meter.cluster.ctl(&["compact"]).await?;
+            meter.cluster.ctl(&["data", "compact"]).await?;
             for generator in generators.values_mut() {
                 generator
                     .run(counted(Request::new("scan"), WARM_UP_SCANS, WARM_UP_SEED))

@@ -50,7 +50,9 @@ impl Database {
         }
         let database = Database {
             raw: RawClient::connect(&processes.endpoints(), options(KEYSPACE)).await?,
-            txn: TxnClient::connect(&processes.endpoints(), options(KEYSPACE)).await?,
+            txn: TxnClient::connect(&processes.endpoints(), options(KEYSPACE))
+                .await?
+                .with_isolation(client::Isolation::Snapshot),
             processes,
             binary: binary.to_owned(),
             dir,

@@ -123,7 +123,9 @@ async fn connect(args: &Args, address: &str) -> Result<Clients> {
     };
     Ok(Clients {
         raw: RawClient::connect(&[address], options.clone()).await?,
-        txn: TxnClient::connect(&[address], options).await?,
+        txn: TxnClient::connect(&[address], options)
+            .await?
+            .with_isolation(client::Isolation::Snapshot),
     })
 }
 

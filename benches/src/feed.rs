@@ -289,7 +289,7 @@ async fn registration(args: &Args, system: &System) -> Result<Goal> {
         commit(&system.writer, (first..args.region_keys.min(first + 1000)).map(key), first).await?;
     }
     let mut compact = Command::new(&args.ferrite);
-    compact.args(["ctl", "--pd-addr", &system.cluster.pd_address, "compact"]);
+    compact.args(["ctl", "--pd-addr", &system.cluster.pd_address, "data", "compact"]);
     let output = tokio::task::block_in_place(|| compact.output())?;
     ensure!(
         output.status.success(),
@@ -305,7 +305,7 @@ async fn registration(args: &Args, system: &System) -> Result<Goal> {
 
     commit(&system.writer, [key(args.region_keys / 2)], 0).await?;
     let options = WatchOptions {
-        after: Some(checkpoint),
+        after: Some(checkpoint.into()),
         ..Default::default()
     };
     let before = system.cluster.cpu();

@@ -55,7 +55,7 @@ pub async fn run(args: &Args) -> Result<bool> {
     let cluster = Cluster::start(&args.ferrite, &setup, &args.dir).await?;
     for name in [CLIENT, NEIGHBOR] {
         cluster.ctl(&["keyspace", "create", name]).await?;
-        cluster.ctl(&["grant", name, "write", "--keyspace", name]).await?;
+        cluster.ctl(&["grants", "add", name, "write", "--keyspace", name]).await?;
     }
     cluster
         .ctl(&["keyspace", "quota", NEIGHBOR, "--rate", &args.rate.to_string()])

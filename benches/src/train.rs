@@ -139,7 +139,7 @@ fn start(binary: &Path, dir: &Path, certificates: Option<&Certificates>) -> Resu
     if certificates.is_some() {
         ctl(&cluster, &["keyspace", "create", CLIENT])?;
         ctl(&cluster, &["keyspace", "quota", CLIENT, "--rate", "1000000"])?;
-        ctl(&cluster, &["grant", CLIENT, "write", "--keyspace", CLIENT])?;
+        ctl(&cluster, &["grants", "add", CLIENT, "write", "--keyspace", CLIENT])?;
         ctl(
             &cluster,
             &["feed", "enable", "--prefix", key_value::SECOND_REGION, "--keyspace", CLIENT],
@@ -186,15 +186,15 @@ fn maintain(cluster: &Cluster, dir: &Path, has_keyspace: bool) -> Result<()> {
     let [backup, export] = ["backup", "export.jsonl"].map(|name| dir.join(name).display().to_string());
     let prefix = key_value::SECOND_REGION;
     let jobs: [&[&str]; 4] = [
-        &["export", "--txn", "--prefix", prefix, &export],
-        &["import", "--txn", &export],
+        &["data", "export", "--txn", "--prefix", prefix, &export],
+        &["data", "import", "--txn", &export],
         &["backup", "create", "--to", &backup],
         &["restore", "--yes", "--from", &backup],
     ];
     for job in jobs {
         ctl(cluster, &[job, keyspace_flags(has_keyspace)].concat())?;
     }
-    ctl(cluster, &["compact"])
+    ctl(cluster, &["data", "compact"])
 }
 
 fn keyspace_flags(has_keyspace: bool) -> &'static [&'static str] {

@@ -168,7 +168,7 @@ impl Cluster {
         .await?;
         if setup.access == Access::Grants {
             cluster
-                .ctl(&["grant", CLIENT, "write", "--prefix", super::generator::PREFIX])
+                .ctl(&["grants", "add", CLIENT, "write", "--prefix", super::generator::PREFIX])
                 .await?;
         }
         Ok(cluster)

@@ -33,7 +33,7 @@ impl Certificates {
     pub async fn create(ferrite: &Path, parent: &Path) -> Result<Certificates> {
         let dir = tempfile::tempdir_in(parent)?;
         let mut command = Command::new(ferrite);
-        command.args(["ctl", "certificates", NODE, ADMIN, CLIENT, NEIGHBOR, "--dir"]);
+        command.args(["ctl", "security", "certificates", NODE, ADMIN, CLIENT, NEIGHBOR, "--dir"]);
         output(command.arg(dir.path())).await?;
         Ok(Certificates(dir))
     }

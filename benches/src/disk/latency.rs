@@ -130,7 +130,7 @@ impl<'a> Subject<'a> {
         };
         let store = Store::start(system, case, setup, parent).await?;
         let hot = case.records() - MOVED_RECORDS.min(case.records() / 4);
-        store.cluster.ctl(&["scheduler", "balance", "off"]).await?;
+        store.cluster.ctl(&["placement", "scheduler", "balance", "off"]).await?;
         // Either store can have created the first region.
         store.cluster.move_region(store.records.key(0), 0).await?;
         store.cluster.split(vec![store.records.key(hot)]).await?;

@@ -89,11 +89,10 @@ pub async fn standby(subject: &Subject) -> Result<[Counts; 2]> {
     let (database, target) = (&subject.database, format!("standby-{}", subject.run));
     database.ctl(&format!("keyspace create {target}")).await?;
     let source = format!("--from {} --from-keyspace {KEYSPACE}", database.pd_address());
-    let mut follower =
-        Coordinator::start(database.ctl_command(&format!("migrate --follow --txn {source} --keyspace {target}"))?)?;
+    let mut follower = Coordinator::start(database.ctl_command(&format!("standby follow --txn {source} --keyspace {target}"))?)?;
     let copy = follower.during(database, catch_up(database)).await?;
     // The stores would otherwise compact the copy a few seconds later.
-    database.ctl("compact").await?;
+    database.ctl("data compact").await?;
     subject.wait_until_hibernated().await?;
     subject.wait_until_quiet().await?;
     let follow = async {

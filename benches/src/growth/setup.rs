@@ -137,7 +137,7 @@ impl Subject {
         subject.empty_logs().await.context("empty the Raft logs")?;
         subject.create_tenants().await.context("create the tenants")?;
         subject.load().await.context("load the data")?;
-        subject.database.ctl("compact").await?;
+        subject.database.ctl("data compact").await?;
         Ok(subject)
     }
 
@@ -185,7 +185,7 @@ impl Subject {
     /// Spreads the busy regions over the stores. Balancing stays off, because a move would add to the counts of other work.
     async fn create_regions(&self) -> Result<()> {
         let database = &self.database;
-        database.ctl("scheduler balance off").await?;
+        database.ctl("placement scheduler balance off").await?;
         self.split((0..BUSY_REGIONS).map(|region| format!("busy/{region}")).chain([idle_key(0)]))
             .await?;
         let (mut pd, header) = route::pd(&database.pd_address()).await?;
@@ -198,7 +198,7 @@ impl Subject {
         };
         pd.scatter_region(request).await?;
         poll("the moves", TIMEOUT, async || {
-            let operators = database.ctl("operator --json").await?;
+            let operators = database.ctl("placement operator --json").await?;
             ensure!(operators.is_empty(), "{operators}");
             Ok(())
         })

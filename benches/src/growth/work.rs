@@ -281,7 +281,7 @@ async fn locking_commits(subject: &Subject, at: u64) -> Result<()> {
 
 async fn atomic_batch(subject: &Subject, at: u64) -> Result<()> {
     let mutations = vec![Mutation::put(HOT_KEY, subject.values.get(at)), Mutation::add("busy/0/sum", 1)];
-    Ok(subject.database.txn.apply(Vec::new(), mutations).await.map(drop)?)
+    Ok(subject.database.txn.try_apply(Vec::new(), mutations).await.map(drop)?)
 }
 
 async fn new_client(subject: &Subject, at: u64) -> Result<()> {
@@ -325,7 +325,7 @@ async fn watch(subject: &Subject) -> Result<Counts> {
 async fn watch_catch_up(subject: &Subject) -> Result<Counts> {
     let client = &subject.database.txn;
     let options = WatchOptions {
-        after: Some(client.timestamp().await?),
+        after: Some(client.timestamp().await?.into()),
         ..WatchOptions::default()
     };
     insert_into_each_region(subject).await?;
@@ -342,7 +342,7 @@ async fn expiry(subject: &Subject) -> Result<Counts> {
     measured(subject, async {
         for region in 0..BUSY_REGIONS {
             let put = Mutation::put(format!("busy/{region}/ttl"), "value").with_ttl(Duration::from_secs(1));
-            client.apply(Vec::new(), vec![put]).await.map(drop)?;
+            client.try_apply(Vec::new(), vec![put]).await.map(drop)?;
         }
         receive(&mut watch, 2 * BUSY_REGIONS).await
     })
@@ -409,15 +409,21 @@ async fn log_backup(subject: &Subject) -> Result<Counts> {
 }
 
 async fn export_import(subject: &Subject) -> Result<Counts> {
-    let export = job_line(subject, "export --txn --yes rows.csv", JOB_PREFIX);
-    run_ctl(subject, &[export, format!("import --txn rows.csv --keyspace {KEYSPACE}")]).await
+    let export = job_line(subject, "data export --txn --yes rows.csv", JOB_PREFIX);
+    run_ctl(
+        subject,
+        &[export, format!("data import --txn rows.csv --keyspace {KEYSPACE}")],
+    )
+    .await
 }
 
 async fn migrate(subject: &Subject) -> Result<Counts> {
     let source = format!("--from {} --from-keyspace {KEYSPACE}", subject.database.pd_address());
     run_ctl(
         subject,
-        &[format!("migrate --txn --yes {source} --prefix {JOB_PREFIX} --keyspace t0")],
+        &[format!(
+            "data migrate --txn --yes {source} --prefix {JOB_PREFIX} --keyspace t0"
+        )],
     )
     .await
 }

@@ -130,13 +130,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_operation_but_the_rare_outcome_is_trained() {
+    fn every_operation_but_the_rare_outcome_and_hold_is_trained() {
         let description = include_str!("../../../crates/http-api/openapi.yaml");
         let described = description
             .lines()
             .filter_map(|line| line.strip_prefix("  /")?.strip_suffix(':'));
         let mut known = BTreeSet::from(requests("", 0, &Value::Null).map(|(operation, _)| operation));
-        known.extend(["timestamp", "watch", "outcome"]);
+        known.extend(["timestamp", "watch", "outcome", "hold"]);
         known.extend(AROUND_A_WRITE);
         assert_eq!(BTreeSet::from_iter(described), known);
     }

@@ -43,7 +43,9 @@ impl Clients {
         Ok(Clients {
             has_api_v2: matches!(options.api, Api::V2(_)),
             raw: RawClient::connect(&[address], options.clone()).await?,
-            txn: TxnClient::connect(&[address], options).await?,
+            txn: TxnClient::connect(&[address], options)
+                .await?
+                .with_isolation(client::Isolation::Snapshot),
         })
     }
 
@@ -65,7 +67,7 @@ impl Clients {
         };
         try_join!(callers, try_join_all(watches.into_iter().map(follow)))?;
         let catching_up = WatchOptions {
-            after: Some(start),
+            after: Some(start.into()),
             ..WatchOptions::default()
         };
         follow(self.txn.watch(watched(), catching_up).await?).await?;
@@ -145,7 +147,7 @@ impl Clients {
     async fn atomic_batches(&self, round: &Round) -> Result<()> {
         // It is outside the range that serializable transactions read, because its expiry would make them conflict.
         let session = Mutation::put(format!("m/session/{}/{}", round.caller, round.number), round.value.clone());
-        let mut mutations = vec![Mutation::add("m/counter", 1), session.with_ttl_ms(2000)];
+        let mut mutations = vec![Mutation::add("m/counter", 1), session.with_ttl(Duration::from_millis(2000))];
         mutations.extend(
             round
                 .number
@@ -156,7 +158,7 @@ impl Clients {
     }
 
     async fn apply(&self, checks: Vec<Check>, mutations: Vec<Mutation>) -> Result<()> {
-        let applied = self.txn.apply(checks, mutations).await?;
+        let applied = self.txn.try_apply(checks, mutations).await?;
         ensure!(matches!(applied, Applied::Committed { .. }), "a check failed: {applied:?}");
         Ok(())
     }

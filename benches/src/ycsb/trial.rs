@@ -348,7 +348,10 @@ impl Subject {
     }
 
     async fn compact(&self) -> Result<String> {
-        self.cluster.ctl(&["compact"]).await.with_context(|| self.name.clone())
+        self.cluster
+            .ctl(&["data", "compact"])
+            .await
+            .with_context(|| self.name.clone())
     }
 
     /// Returns NaN if a process hides its counters, as it does when it has a master key.

@@ -37,6 +37,7 @@
 
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 use std::sync::{Arc, PoisonError, RwLock};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use crate::clock_map::{Jump, STEP_CLOCK_MS, STEP_TS_MS};
 use crate::{ClockMap, MonoTime, Ts, WallTime, runtime};
@@ -114,6 +115,10 @@ impl Expiry {
         self.is_some().then_some(self.0)
     }
 
+    pub fn time(self) -> Option<SystemTime> {
+        self.ms().map(|ms| UNIX_EPOCH + Duration::from_millis(ms))
+    }
+
     /// Returns Unix seconds, rounded up. Zero means never.
     #[inline]
     pub fn seconds(self) -> u64 {
@@ -142,6 +147,19 @@ impl Default for Expiry {
     fn default() -> Expiry {
         Expiry::NEVER
     }
+}
+
+/// The inverse of [`Expiry::time`]. A time up to the epoch becomes zero, which means never.
+impl From<Option<SystemTime>> for Expiry {
+    fn from(time: Option<SystemTime>) -> Expiry {
+        let since_epoch = time.and_then(|time| time.duration_since(UNIX_EPOCH).ok());
+        Expiry::from_ms(milliseconds(since_epoch.unwrap_or_default()))
+    }
+}
+
+/// Rounds up, so that a value never expires early.
+pub fn milliseconds(time: Duration) -> u64 {
+    u64::try_from(time.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX)
 }
 
 impl From<Expiry> for Ttl {

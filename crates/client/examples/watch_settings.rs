@@ -27,7 +27,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
             }
         }
         // A service would store the checkpoint, and resume with `WatchOptions::after`.
-        if Some(batch.checkpoint) >= commit_ts {
+        if Some(batch.checkpoint.ts) >= commit_ts {
             break;
         }
     }

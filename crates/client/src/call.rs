@@ -14,6 +14,9 @@ use crate::retry::{Cause, Retry};
 /// The minimum time that must remain after a backoff for another attempt.
 const TRY_MIN: Duration = Duration::from_millis(2);
 
+/// After this many retries, a call that keeps repeating a large request ends at its deadline.
+const RETRIES_WITH_PROGRESS_MAX: u32 = 8;
+
 /// The state of a call across all its attempts.
 pub(crate) struct Call {
     retry: Retry,
@@ -27,6 +30,9 @@ pub(crate) struct Call {
     broke: bool,
     /// True if the request needs a Ferrite store, because TiKV would misinterpret it.
     pub for_ferrite: bool,
+    /// True if the call keeps a lock alive. It then has a connection without large transfers.
+    pub is_urgent: bool,
+    retries: u32,
 }
 
 /// State shared by all calls of a client: the counters, and jitter seeds that give each call different backoffs.
@@ -59,6 +65,8 @@ impl Call {
             sent: false,
             broke: false,
             for_ferrite: false,
+            is_urgent: false,
+            retries: 0,
         }
     }
 
@@ -72,6 +80,8 @@ impl Call {
             sent: self.sent,
             broke: self.broke,
             for_ferrite: self.for_ferrite,
+            is_urgent: self.is_urgent,
+            retries: self.retries,
         }
     }
 
@@ -80,11 +90,24 @@ impl Call {
         self.retry.deadline = runtime::now() + self.given;
     }
 
+    /// Starts the deadline again after a step of a large transfer.
+    pub fn on_progress(&mut self) {
+        if self.retries < RETRIES_WITH_PROGRESS_MAX {
+            self.renew();
+        }
+    }
+
+    /// Takes the deadline of another sub-call if that is later.
+    pub fn share_progress(&mut self, other: &Call) {
+        self.retry.deadline = self.retry.deadline.max(other.retry.deadline);
+    }
+
     /// Merges what another sub-call has recorded about its requests.
     pub fn inherit(&mut self, other: &Call) {
         self.undetermined |= other.undetermined;
         self.sent |= other.sent;
         self.broke |= other.broke;
+        self.share_progress(other);
     }
 
     /// Records that an attempt's connection or stream broke.
@@ -151,6 +174,7 @@ impl Call {
         let Some(wait) = wait else {
             return Err(self.deadline_error(Some(last)));
         };
+        self.retries += 1;
         tracing::debug!(?wait, attempts = self.retry.attempts, last = %base::log::chain(&last), "try again");
         if !wait.is_zero() {
             runtime::sleep(wait).await;
@@ -175,6 +199,7 @@ impl Call {
     pub fn deadline_error(&self, last: Option<Error>) -> Error {
         match last {
             last if self.undetermined => Error::Undetermined {
+                token: None,
                 last: last.map(Box::new),
             },
             // One attempt has used all the time, and its error already says so.

@@ -12,11 +12,10 @@
 //! # }
 //! ```
 //!
-//! A database has the same keys as a [`TxnClient`], and runs on one. It differs in three rules: transactions are serializable,
-//! TTLs are exact, and a failed write always fails the commit.
+//! A database has the same keys and rules as the [`TxnClient`] below it. It adds tuples as keys, and calls without a transaction.
 
-mod entry;
 mod key;
+mod run;
 mod snapshot;
 mod transaction;
 
@@ -28,20 +27,19 @@ use bytes::Bytes;
 use futures::StreamExt;
 use futures::stream::{self, BoxStream};
 
-pub use self::entry::{Entry, Expiry};
 pub use self::key::{Key, Keys};
+pub use self::run::Run;
 pub use self::snapshot::Snapshot;
 pub use self::transaction::Transaction;
 use crate::{
-    Applied, Check, ClientOptions, CommitToken, Error, Hint, Isolation, Lease, LeaseOptions, Metrics, Mutation, Outcome, Pair,
-    Profile, RunOptions, RunStep, ScanOptions, TxnClient, TxnOptions, Watch, WatchError, WatchOptions,
+    Applied, Check, ClientOptions, CommitToken, Committed, Entry, Error, Expiry, Hint, Isolation, Lease, LeaseOptions, Metrics,
+    Mutation, Outcome, Pair, Profile, ScanOptions, TxnClient, TxnOptions, Watch, WatchError, WatchOptions,
 };
 
 /// The transactional keys of a cluster or a keyspace. Each call is a transaction of its own. Clones share connections and caches.
 #[derive(Clone)]
 pub struct Database {
     client: TxnClient,
-    isolation: Isolation,
 }
 
 /// The pairs of a range, which are read page by page. After an error with [`Hint::Retry`], polling it again resumes the scan.
@@ -74,8 +72,7 @@ pub async fn open_with(address: &str, options: ClientOptions) -> Result<Database
 /// The database shares the client's connections, so a program can move to it one call at a time.
 impl From<TxnClient> for Database {
     fn from(client: TxnClient) -> Database {
-        let isolation = Isolation::Serializable;
-        Database { client, isolation }
+        Database { client }
     }
 }
 
@@ -124,8 +121,7 @@ impl Database {
     /// Sets `key` to a value that expires after a [`Duration`], or as another [`Expiry`] says.
     pub async fn put_with_ttl(&self, key: impl Key, value: impl AsRef<[u8]>, ttl: impl Into<Expiry>) -> Result<(), Error> {
         let put = Mutation::put(key.into_key(), Bytes::copy_from_slice(value.as_ref()));
-        let expiry: Expiry = ttl.into();
-        self.apply([], [expiry.apply_to(put)]).await.map(drop)
+        self.apply([], [put.with_ttl(ttl)]).await.map(drop)
     }
 
     /// Deletes `key` if it exists.
@@ -133,48 +129,15 @@ impl Database {
         self.apply([], [Mutation::delete(key.into_key())]).await.map(drop)
     }
 
-    /// Commits all `mutations` if all `checks` hold, atomically and at most once. A failed check is a result, not an error. The
-    /// TTL of a mutation is exact. See [`TxnClient::apply`] for its cost and its errors.
-    pub async fn apply(&self, checks: impl Into<Vec<Check>>, mutations: impl Into<Vec<Mutation>>) -> Result<Applied, Error> {
-        let mutations = Vec::from_iter(mutations.into().into_iter().map(Mutation::with_exact_ttl));
-        self.client.apply(checks.into(), mutations).await
+    /// Commits all `mutations` if all `checks` hold, atomically and at most once. A failed check is an error. See
+    /// [`TxnClient::apply`] for that error and for the cost.
+    pub async fn apply(&self, checks: impl Into<Vec<Check>>, mutations: impl Into<Vec<Mutation>>) -> Result<Committed, Error> {
+        self.client.apply(checks.into(), mutations.into()).await
     }
 
-    /// Calls `function` in a serializable transaction, commits it, and returns the function's result. After a conflict or a
-    /// temporary failure, it calls the function again, so the function should have no other effects. At most one attempt commits.
-    ///
-    /// The compiler cannot prove that this future is `Send` if `function` captures a reference. In a spawned task, pass an
-    /// `async move` closure that owns its captures.
-    ///
-    /// # Errors
-    /// An error of the function rolls the transaction back. After [`Error::Undetermined`], pass [`Error::token`] to
-    /// [`Database::outcome`]. After any other error, no attempt commits.
-    pub async fn run<T, E: From<Error>>(&self, function: impl AsyncFnMut(&mut Transaction) -> Result<T, E>) -> Result<T, E> {
-        Ok(self.run_with(RunOptions::default(), function).await?.0)
-    }
-
-    /// Like [`Database::run`], with options. Also returns the commit timestamp, or `None` if there was nothing to commit.
-    pub async fn run_with<T, E: From<Error>>(
-        &self,
-        options: RunOptions,
-        mut function: impl AsyncFnMut(&mut Transaction) -> Result<T, E>,
-    ) -> Result<(T, Option<Ts>), E> {
-        let mut run = self.client.with_isolation(self.isolation).start_run(options);
-        loop {
-            let mut txn = Transaction::new(run.begin().await?);
-            match function(&mut txn).await {
-                Ok(result) => {
-                    if let RunStep::Committed(commit_ts) = run.commit(txn.into_inner()).await? {
-                        return Ok((result, commit_ts));
-                    }
-                }
-                Err(error) => {
-                    if !run.abort(txn.into_inner()).await {
-                        return Err(error);
-                    }
-                }
-            }
-        }
+    /// Like [`Database::apply`], but a failed check is a result.
+    pub async fn try_apply(&self, checks: impl Into<Vec<Check>>, mutations: impl Into<Vec<Mutation>>) -> Result<Applied, Error> {
+        self.client.try_apply(checks.into(), mutations.into()).await
     }
 
     /// Begins a serializable transaction that you commit yourself. Unlike [`Database::run`], it leaves conflicts to the caller;
@@ -185,7 +148,7 @@ impl Database {
 
     /// Like [`Database::begin`], with options.
     pub fn begin_with(&self, options: TxnOptions) -> Transaction {
-        Transaction::new(self.client.with_isolation(self.isolation).begin(options))
+        Transaction(self.client.begin(options))
     }
 
     /// Returns a view of the data as it is now.
@@ -237,23 +200,21 @@ impl Database {
     /// Returns the same database with another deadline per call.
     #[must_use]
     pub fn with_deadline(&self, deadline: Duration) -> Database {
-        let (client, isolation) = (self.client.with_deadline(deadline), self.isolation);
-        Database { client, isolation }
+        self.client.with_deadline(deadline).into()
     }
 
     /// Returns the same database with another isolation for its transactions.
     #[must_use]
     pub fn with_isolation(&self, isolation: Isolation) -> Database {
-        let client = self.client.clone();
-        Database { client, isolation }
+        self.client.with_isolation(isolation).into()
     }
 
     /// Returns the isolation of its transactions.
     pub fn isolation(&self) -> Isolation {
-        self.isolation
+        self.client.isolation()
     }
 
-    /// Returns TiKV's API for the same keys and connections. It keeps its own defaults.
+    /// Returns the layer below, which has the same keys and connections.
     pub fn txn_client(&self) -> &TxnClient {
         &self.client
     }

@@ -3,7 +3,6 @@
 mod code;
 mod token;
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use base::Ts;
@@ -11,6 +10,7 @@ use bytes::Bytes;
 pub use proto::error_code::ErrorCode;
 
 pub use self::token::CommitToken;
+use crate::Entry;
 
 const NOT_PD: &str = "the server is not a placement driver (PD): this may be a store's port or a status port; \
                       use PD's client address, which has port 2379 by default";
@@ -87,18 +87,28 @@ pub enum Error {
         #[source]
         last: Option<Box<Error>>,
     },
-    /// It is unknown whether a write took effect. If it was a transaction's commit, [`Error::token`] can settle that.
-    #[error("it is unknown whether the write was applied: {}", undetermined_advice(.last.as_deref()))]
+    /// It is unknown whether a write took effect.
+    #[error("it is unknown whether the write was applied: {}", undetermined_advice(.token.is_some()))]
     Undetermined {
+        /// Identifies a transaction or a batch, for [`Database::outcome`](crate::Database::outcome). A raw write has none.
+        token: Option<CommitToken>,
         #[source]
         last: Option<Box<Error>>,
     },
     /// A store could not serve a region. Appears as the cause of [`Error::DeadlineExceeded`].
     #[error("region {region}: {message}")]
     Region { region: u64, message: String },
-    /// A store rejected the request, or the client knows that the cluster cannot serve it. [`Error::code`] says why.
-    #[error("{}", describe_refusal(.message))]
-    Refused { message: String },
+    /// A store rejected the request, or the client knows that the cluster cannot serve it.
+    #[error("{}", describe_refusal(*.code, .message))]
+    Refused { code: ErrorCode, message: String },
+    /// A check of a batch did not hold, so nothing was changed.
+    #[error("check {index} does not hold, so nothing was written")]
+    CheckFailed {
+        /// The position of the first check that failed.
+        index: usize,
+        /// What its key held instead, or `None` if it was absent.
+        current: Option<Entry>,
+    },
     /// Another transaction wrote a key of this one after it began. Nothing was committed. [`Error::is_conflict`] covers all
     /// conflicts.
     ///
@@ -131,9 +141,9 @@ pub enum Error {
     #[error("transaction {start_ts} was rolled back")]
     RolledBack { start_ts: Ts },
     /// The store aborted the transaction for another reason, or the commit failed because a write was lost. `start_ts` is 0 if
-    /// the transaction had none yet. [`Error::code`] says why.
-    #[error("transaction {start_ts} was aborted: {}", ErrorCode::detach(.message).0)]
-    Aborted { start_ts: Ts, message: String },
+    /// the transaction had none yet.
+    #[error("transaction {start_ts} was aborted: {message}")]
+    Aborted { start_ts: Ts, code: ErrorCode, message: String },
     /// A keyspace id that does not fit three bytes.
     #[error("keyspace {id} is out of range: expected less than 16777216")]
     BadKeyspace { id: u32 },
@@ -167,7 +177,7 @@ pub enum PdError {
 impl Error {
     /// Sets `last` as the cause of a timeout or unknown outcome that has no cause yet.
     pub(crate) fn with_last(mut self, last: impl FnOnce() -> Error) -> Error {
-        if let Error::DeadlineExceeded { last: known @ None, .. } | Error::Undetermined { last: known @ None } = &mut self {
+        if let Error::DeadlineExceeded { last: known @ None, .. } | Error::Undetermined { last: known @ None, .. } = &mut self {
             *known = Some(Box::new(last()));
         }
         self
@@ -176,32 +186,17 @@ impl Error {
     /// Returns the token for [`TxnClient::outcome`](crate::TxnClient::outcome), if this is the [`Error::Undetermined`] of a
     /// transaction's commit.
     pub fn token(&self) -> Option<&CommitToken> {
-        self.unsettled().map(|unsettled| &unsettled.token)
-    }
-
-    /// Adds a token to an [`Error::Undetermined`]. Callers match the fields of that variant, so it cannot get another one. Its
-    /// cause instead becomes an [`Error::Rpc`] with the same text, whose status has the token and the original cause as its
-    /// source.
-    pub(crate) fn with_token(self, token: CommitToken) -> Error {
-        let Error::Undetermined { last } = self else { return self };
-        let (address, mut status) = match last.as_deref() {
-            Some(Error::Rpc { address, status }) => (address.as_str(), tonic::Status::new(status.code(), status.message())),
-            Some(cause) => ("the cluster", tonic::Status::unknown(base::log::chain(cause).to_string())),
-            None => ("the cluster", tonic::Status::deadline_exceeded("the commit timed out")),
-        };
-        let address = address.to_owned();
-        status.set_source(Arc::new(Unsettled { token, last }));
-        let status = Box::new(status);
-        Error::Undetermined {
-            last: Some(Box::new(Error::Rpc { address, status })),
-        }
-    }
-
-    pub(crate) fn unsettled(&self) -> Option<&Unsettled> {
-        let Error::Undetermined { last: Some(last) } = self else {
+        let Error::Undetermined { token, .. } = self else {
             return None;
         };
-        Unsettled::within(last)
+        token.as_ref()
+    }
+
+    /// Adds a token to an [`Error::Undetermined`].
+    pub(crate) fn with_token(self, token: CommitToken) -> Error {
+        let Error::Undetermined { last, .. } = self else { return self };
+        let token = Some(token);
+        Error::Undetermined { token, last }
     }
 
     /// Returns how the caller should handle this error.
@@ -215,7 +210,10 @@ impl Error {
             Error::PdUnreachable { .. } | Error::DeadlineExceeded { .. } | Error::Region { .. } | Error::Locked { .. } => {
                 Hint::Retry
             }
-            Error::Aborted { .. } if self.code() == ErrorCode::Incomplete => Hint::Refused,
+            Error::Aborted {
+                code: ErrorCode::Incomplete,
+                ..
+            } => Hint::Refused,
             Error::WriteConflict { .. } | Error::Deadlock { .. } | Error::RolledBack { .. } | Error::Aborted { .. } => {
                 Hint::RetryTransaction
             }
@@ -239,13 +237,15 @@ impl Error {
                 kind: PdError::Other, ..
             }
             | Error::Refused { .. }
+            | Error::CheckFailed { .. }
             | Error::AlreadyExists { .. }
             | Error::Protocol { .. } => Hint::Refused,
         }
     }
 
     /// Returns true if a transaction's write or lock was definitely rejected and changed nothing: its key exists, its lock was
-    /// not free within [`crate::LockWait`], or the store does not accept it. The transaction can continue without that write.
+    /// not free within [`crate::LockWait`], or the store does not accept it. The transaction can continue after a
+    /// rollback to a savepoint.
     pub fn is_rejection(&self) -> bool {
         match self {
             Error::AlreadyExists { .. } | Error::Locked { .. } | Error::Refused { .. } => true,
@@ -295,30 +295,27 @@ fn describe_conflict(conflict_ts: Ts, commit_ts: Ts) -> String {
     }
 }
 
-fn undetermined_advice(cause: Option<&Error>) -> &'static str {
-    match cause.and_then(Unsettled::within) {
-        Some(_) => "pass this error's token to `outcome` before writing again",
-        None => "read before writing again",
+fn undetermined_advice(has_token: bool) -> &'static str {
+    if has_token {
+        "pass this error's token to `outcome` before writing again"
+    } else {
+        "read before writing again"
     }
 }
 
-fn describe_refusal(message: &str) -> String {
-    match ErrorCode::detach(message) {
-        // This concerns the whole cluster.
-        (text, Some(ErrorCode::LevelTooLow)) => text.to_owned(),
-        (text, _) => format!("store rejected the request: {text}{}", keyspace_advice(message)),
-    }
-}
-
-/// Names the option to change if a store's `message` can mean that the keyspace is missing or wrong.
-fn keyspace_advice(message: &str) -> &'static str {
-    match ErrorCode::decode(message) {
+fn describe_refusal(code: ErrorCode, message: &str) -> String {
+    let advice = match code {
+        // No store has decided these.
+        ErrorCode::LevelTooLow | ErrorCode::Unsupported | ErrorCode::Invalid | ErrorCode::GuardFailed => {
+            return message.to_owned();
+        }
         ErrorCode::ApiVersionMismatch | ErrorCode::MissingKeyspace => {
             "; on API V2, set the client option `keyspace` (`api` in Rust), for example to DEFAULT; on API V1, omit it"
         }
         ErrorCode::NoGrant => "; on API V2, also check the client option `keyspace` (`api` in Rust)",
         _ => "",
-    }
+    };
+    format!("store rejected the request: {message}{advice}")
 }
 
 /// Returns true if the server rejected the request permanently.
@@ -330,23 +327,6 @@ pub(crate) fn is_rejection(status: &tonic::Status) -> bool {
         // tonic also maps two HTTP/2 resets to these codes. They have a source, and leave the outcome unknown.
         ResourceExhausted | PermissionDenied => std::error::Error::source(status).is_none(),
         Ok | Cancelled | Unknown | DeadlineExceeded | Aborted | Internal | Unavailable => false,
-    }
-}
-
-/// The token and the cause of a commit with an unknown outcome; see [`Error::with_token`].
-#[derive(Debug, thiserror::Error)]
-#[error("the commit of transaction {} is not settled", .token.start_ts())]
-pub(crate) struct Unsettled {
-    token: CommitToken,
-    #[source]
-    pub last: Option<Box<Error>>,
-}
-
-impl Unsettled {
-    /// Looks into the cause of an [`Error::Undetermined`].
-    fn within(cause: &Error) -> Option<&Unsettled> {
-        let Error::Rpc { status, .. } = cause else { return None };
-        std::error::Error::source(&**status)?.downcast_ref()
     }
 }
 
@@ -394,7 +374,7 @@ mod tests {
 
     #[test]
     fn a_missing_keyspace_names_the_option() {
-        let text = |message: &str| Error::Refused { message: message.into() }.to_string();
+        let text = |message: &str| Error::from_store(message).to_string();
         for code in [ErrorCode::ApiVersionMismatch, ErrorCode::MissingKeyspace] {
             assert!(
                 text(&code.attach("any")).contains("set the client option `keyspace`"),
@@ -412,7 +392,7 @@ mod tests {
             attempts: 0,
             last,
         };
-        let refused = |message: &str| Error::Refused { message: message.into() };
+        let refused = Error::from_store;
         let describe = |error: Error| base::log::chain(&error).to_string();
         assert!(describe(timed_out(None).with_last(|| refused("before"))).contains("before"));
         let known = timed_out(Some(Box::new(refused("known"))));

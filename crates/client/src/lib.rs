@@ -6,7 +6,8 @@
 //!
 //! # Guarantees
 //!
-//! - Every call returns within its deadline. Scans have one for each page, also when a serializable commit repeats them.
+//! - Every call returns within its deadline, which starts again while a large transfer makes progress. Scans have one for each
+//!   page, also when a serializable commit repeats them.
 //! - A write with an unknown outcome is never reported as failed or successful.
 //! - A commit has all the writes of its transaction, or fails.
 //! - A write that is unsafe to repeat is never sent twice.
@@ -24,6 +25,7 @@ mod batch;
 mod cache;
 mod call;
 pub mod database;
+mod entry;
 mod error;
 #[doc(hidden)]
 pub mod injected_bugs;
@@ -33,6 +35,7 @@ mod net;
 mod options;
 mod pd;
 mod profile;
+mod progress;
 mod raw;
 #[doc(hidden)]
 pub mod relay;
@@ -59,25 +62,24 @@ pub mod routing {
 }
 
 pub use database::{Database, open, open_with};
-pub use error::{CommitToken, Error, ErrorCode, ErrorCode as AbortKind, Hint, PdError, WaitFor};
+pub use entry::{Entry, Expiry};
+pub use error::{CommitToken, Error, ErrorCode, Hint, PdError, WaitFor};
 pub use keys::{KeyRange, Pair};
 pub use metrics::{CommandMetrics, Metrics, RequestOutcome};
-pub use options::{Api, ClientOptions, Keyspace, ReadFrom};
+pub use options::{Api, ClientOptions, Isolation, Keyspace, ReadFrom};
 pub use pd::Pd;
 #[doc(hidden)]
 pub use pd::{ReadAhead, discovery};
 pub use profile::{Profile, ProfileError};
 pub use raw::{Checksum, RawClient, Swap, Ttl};
 pub use scan::ScanOptions;
-#[doc(hidden)]
-pub use simulator as runtime;
 pub use tls::{ClientOptions as TlsOptions, Identity, Pem};
 pub use txn::{
-    Applied, Check, Entry, ExactEntry, GcPolicy, Isolation, Lease, LeaseOptions, LockWait, Mutation, Outcome, Run, RunOptions,
-    RunStep, Savepoint, Snapshot, Transaction, TxnClient, TxnOptions, ranges_to_scan,
+    Applied, Check, Committed, GcPolicy, Lease, LeaseOptions, LockWait, Mutation, Outcome, Run, RunOptions, RunStep, Savepoint,
+    Snapshot, Transaction, TxnClient, TxnOptions, ranges_to_scan,
 };
 #[doc(hidden)]
-pub use txn::{RecoveryPoint, TurnReply};
+pub use txn::{Hold, RecoveryPoint, TurnReply};
 #[doc(hidden)]
 pub use watch::Break;
-pub use watch::{Change, ChangeBatch, ChangeDetails, ChangeKind, Watch, WatchError, WatchOptions};
+pub use watch::{Change, ChangeBatch, ChangeKind, Checkpoint, Watch, WatchError, WatchOptions};

@@ -1,10 +1,11 @@
 //! Parses addresses and opens connections to stores and PD.
 
 use std::io;
+use std::sync::Arc;
 use std::time::Duration;
 
 use rustix::net::sockopt;
-use tls::{Channel, Dialer, Liveness, Stream};
+use tls::{Channel, Dialer, Liveness, Stream, Traffic};
 use tokio::net::TcpStream;
 use tonic::transport::Endpoint;
 
@@ -63,8 +64,8 @@ fn endpoint(dialer: &Dialer, address: &str, is_pd_relay: bool) -> Result<Endpoin
 }
 
 /// Returns a channel to a store that connects on first use and reconnects after failures. Fails only for an invalid address.
-pub(crate) fn to_store(dialer: &Dialer, address: &str) -> Result<Channel, Error> {
-    Ok(dialer.watched_channel(endpoint(dialer, address, false)?, LIVENESS))
+pub(crate) fn to_store(dialer: &Dialer, address: &str, traffic: Arc<Traffic>) -> Result<Channel, Error> {
+    Ok(dialer.watched_channel(endpoint(dialer, address, false)?, LIVENESS, traffic))
 }
 
 /// Like [`to_store`], for a PD member. A relay passes the requests on to its leader.
@@ -112,15 +113,18 @@ mod tests {
             "[::1]:2379",
             "pd-0.cluster:2379",
         ] {
-            assert!(to_store(&Dialer::plain(), good).is_ok(), "{good}");
+            assert!(to_store(&Dialer::plain(), good, Default::default()).is_ok(), "{good}");
         }
         for bad in ["", "127.0.0.1", "http://", "a b:1", "http://host:port"] {
             assert!(
-                matches!(to_store(&Dialer::plain(), bad), Err(Error::BadAddress { .. })),
+                matches!(
+                    to_store(&Dialer::plain(), bad, Default::default()),
+                    Err(Error::BadAddress { .. })
+                ),
                 "{bad}"
             );
         }
-        let error = to_store(&Dialer::plain(), "https://127.0.0.1:2379").err();
+        let error = to_store(&Dialer::plain(), "https://127.0.0.1:2379", Default::default()).err();
         assert!(matches!(error, Some(Error::Tls { .. })), "{error:?}");
     }
 }

@@ -24,21 +24,37 @@ pub enum Keyspace {
     Name(String),
 }
 
+/// What concurrent writers can do to the reads of a transaction.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Isolation {
+    /// The transaction reads one snapshot. Others may change what it has read before it commits, unless it writes or locks that.
+    Snapshot,
+    /// The transaction behaves as if it ran at its commit timestamp. Its commit repeats its reads, including scans and absent
+    /// keys, with a deadline for each page. It fails with [`crate::Error::WriteConflict`] if a result has changed.
+    ///
+    /// A transaction needs no such check if it only reads, or if it is optimistic and writes all that it has read. Any other
+    /// fails on TiKV.
+    #[default]
+    Serializable,
+}
+
 /// Client settings. The defaults suit an application in the same data center as its cluster.
 #[derive(Clone, Debug)]
 pub struct ClientOptions {
     /// The API version. Default V1.
     pub api: Api,
-    /// The time limit for one call, including retries. Default 5 s.
+    /// The time limit for one call, including retries. It starts again while a large transfer makes progress. Default 5 s.
     pub deadline: Duration,
+    /// The isolation of transactions. Default serializable.
+    pub isolation: Isolation,
     /// Multiplexes requests over one `BatchCommands` stream per connection, which raises throughput under concurrency. If
     /// false, each request is a unary RPC. Default true.
     pub batch_commands: bool,
-    /// Connections to each store. Default 1.
+    /// Connections to each store. Large writes get as many of their own. Default 1.
     pub connections: usize,
-    /// Retries a put or delete whose outcome is unknown. Default true. The retry can overwrite another client's write in
-    /// between; set this to false to receive [`crate::Error::Undetermined`] instead. A compare-and-swap with an unknown
-    /// outcome is never retried.
+    /// Repeats a raw put or delete whose outcome is unknown, instead of returning [`crate::Error::Undetermined`]. The write can
+    /// then take effect twice, and overwrite another client's write in between. Default false.
     pub retry_undetermined: bool,
     /// TLS settings for PD and the stores. Default none, which means plaintext. Changed certificate files apply to new
     /// connections.
@@ -52,9 +68,10 @@ impl Default for ClientOptions {
         ClientOptions {
             api: Api::V1,
             deadline: Duration::from_secs(5),
+            isolation: Isolation::Serializable,
             batch_commands: true,
             connections: 1,
-            retry_undetermined: true,
+            retry_undetermined: false,
             tls: None,
             answer_bytes_max: 2 << 30,
         }

@@ -413,7 +413,7 @@ impl Pd {
         let now = self.timestamp_within(call).await?;
         if ts > now {
             let message = format!("the snapshot at {ts} is after the current timestamp, {now}: use a timestamp of this cluster");
-            return Err(Error::Refused { message });
+            return Err(Error::invalid(message));
         }
         Ok(())
     }

@@ -18,7 +18,7 @@ use crate::pd::Pd;
 use crate::request::{Effect, Request};
 use crate::route::Router;
 use crate::scan::{self, Cursor, Page, Pages, ScanOptions, is_empty};
-use crate::watch::{ChangeKind, Closer, HubSlot, Puts, Record, Source};
+use crate::watch::{Change, ChangeKind, Closer, HubSlot, Puts, Source};
 use crate::{ClientOptions, Error, Metrics, ReadFrom, Watch, WatchError, WatchOptions};
 
 /// A client of the raw key-value API. Clones share connections and the region cache.
@@ -553,9 +553,9 @@ impl Source for RawClient {
     }
 
     fn puts(&self, range: KeyRange, ts: Ts) -> Puts {
-        let put = move |(key, value)| Record {
+        let put = move |(key, value)| Change {
             value,
-            ..Record::new(ChangeKind::Put, key, ts)
+            ..Change::new(ChangeKind::Put, key, ts)
         };
         self.scan(range, ScanOptions::default()).map_ok(put).boxed()
     }

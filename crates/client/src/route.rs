@@ -221,9 +221,7 @@ impl Router {
     pub fn user_pairs(&self, pairs: impl IntoIterator<Item = kvrpcpb::KvPair>) -> Result<Vec<Pair>, Error> {
         let user = |pair: kvrpcpb::KvPair| match (pair.error, self.form.user(&pair.key)) {
             (None, Some(key)) => Ok((key, pair.value)),
-            (Some(error), _) => Err(Error::Refused {
-                message: format!("a pair could not be read: {}", error.abort),
-            }),
+            (Some(error), _) => Err(Error::from_store(&format!("a pair could not be read: {}", error.abort))),
             (None, None) => Err(Error::Protocol {
                 address: self.pd.leader_url(),
                 what: "a key belongs to another keyspace".into(),
@@ -309,6 +307,10 @@ impl Router {
             in_flight.swap_remove(at.expect("each attempt has an entry"));
             let parts = match response {
                 Ok(Some(response)) => {
+                    call.share_progress(&part);
+                    if !unsent.is_empty() {
+                        call.on_progress();
+                    }
                     responses.push((items, response));
                     continue;
                 }

@@ -67,8 +67,8 @@ pub(crate) fn pairs<T: Send + 'static>(pages: impl Pages<T>, cursor: Cursor) -> 
             }
             Err(ended) if ended.is_panic() => std::panic::resume_unwind(ended.into_panic()),
             Err(_cancelled) => {
-                let message = "the scan cannot continue because its runtime has shut down".into();
-                Some((Err(Error::Refused { message }), (pages, Cursor { done: true, ..cursor })))
+                let message = "the scan cannot continue because its runtime has shut down";
+                Some((Err(Error::invalid(message)), (pages, Cursor { done: true, ..cursor })))
             }
         }
     });

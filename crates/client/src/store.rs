@@ -1,9 +1,11 @@
 //! Connections to stores, by store id.
 
+mod side_lane;
+
 use std::collections::BTreeMap;
 use std::future::Future;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use base::{MonoTime, StoreId, runtime};
@@ -14,10 +16,12 @@ use proto::tikvpb::tikv_client::TikvClient;
 use tls::{Channel, Dialer};
 use tonic::Status;
 
+use self::side_lane::SideLane;
 use crate::batch::{BATCH_BYTES_MAX, BatchStream};
 use crate::call::Call;
 use crate::error::{PdError, with_entry_advice};
 use crate::pd::Pd;
+use crate::progress::{Flow, LARGE_BYTES, Progress};
 use crate::relay::{CHECK_INTERVAL, Path, probe};
 use crate::request::{Effect, Request};
 use crate::{ClientOptions, Error, net, simulator};
@@ -27,7 +31,8 @@ pub(crate) struct Store {
     id: StoreId,
     pub address: String,
     pub is_ferrite: bool,
-    connections: Vec<Connection>,
+    /// `None` in the simulator.
+    lanes: Option<Lanes>,
     /// The round-robin counters for reads and for writes; see [`Store::connection`].
     turns: [AtomicUsize; 2],
     batched: bool,
@@ -48,34 +53,70 @@ const RELAY_LIFETIME: Duration = Duration::from_secs(10);
 
 const TURN_BYTES: usize = 256 << 10;
 
+/// The connections to a store, by their use. A connection sends in order, so a large message delays all that follow it.
+struct Lanes {
+    ordinary: Vec<Connection>,
+    /// For large requests.
+    bulk: OnceLock<SideLane>,
+    /// For what keeps a lock alive, which must not wait behind a download either.
+    urgent: OnceLock<SideLane>,
+    connect: Box<dyn Fn() -> Result<Connection, Error> + Send + Sync>,
+}
+
+impl Lanes {
+    /// Returns the lane of a request, unless it is the ordinary one.
+    fn side(&self, bytes: usize, is_urgent: bool) -> Option<&SideLane> {
+        let (lane, count) = match bytes {
+            _ if is_urgent => (&self.urgent, 1),
+            ..LARGE_BYTES => return None,
+            _ => (&self.bulk, self.ordinary.len()),
+        };
+        let connect = |_| (self.connect)().expect("the address was valid for the first connection");
+        Some(lane.get_or_init(|| SideLane::open((0..count).map(connect).collect())))
+    }
+}
+
 /// One connection and its lazily opened batch stream.
 struct Connection {
     client: TikvClient<Channel>,
     /// The address of the store, if `client` is connected to a relay.
     target: Option<Arc<str>>,
     batch: Mutex<Option<Arc<BatchStream>>>,
+    flow: Flow,
 }
 
 impl Store {
     fn new(meta: metapb::Store, relay: Option<String>, options: &ClientOptions, dialer: &Dialer) -> Result<Store, Error> {
         let (address, entry) = (meta.address, dialer.entry());
-        let connection = |_| {
-            let channel = net::to_store(dialer, relay.as_ref().unwrap_or(&address))?;
-            let client = TikvClient::new(channel).max_decoding_message_size(options.answer_bytes_max);
+        let (dialer, bytes_max) = (dialer.with_entry(entry.as_deref()), options.answer_bytes_max);
+        let (dialed, target) = (
+            relay.as_ref().unwrap_or(&address).clone(),
+            relay.is_some().then(|| Arc::from(address.as_str())),
+        );
+        let connect = move || {
+            let flow = Flow::default();
+            let channel = net::to_store(&dialer, &dialed, flow.traffic.clone())?;
+            let client = TikvClient::new(channel).max_decoding_message_size(bytes_max);
             Ok(Connection {
                 client: client.max_encoding_message_size(usize::MAX),
-                target: relay.is_some().then(|| address.as_str().into()),
+                target: target.clone(),
                 batch: Mutex::default(),
+                flow,
             })
         };
-        let connections = (0..options.connections.max(1))
-            .map(connection)
-            .collect::<Result<_, Error>>()?;
+        let lanes = Some(Lanes {
+            ordinary: (0..options.connections.max(1))
+                .map(|_| connect())
+                .collect::<Result<_, Error>>()?,
+            bulk: OnceLock::new(),
+            urgent: OnceLock::new(),
+            connect: Box::new(connect),
+        });
         Ok(Store {
             id: StoreId(meta.id),
             address,
             is_ferrite: meta.labels.iter().any(|label| label.key == proto::API_LABEL),
-            connections,
+            lanes,
             turns: Default::default(),
             batched: options.batch_commands,
             entry,
@@ -91,7 +132,7 @@ impl Store {
             id,
             address: format!("store {id}"),
             is_ferrite: true,
-            connections: Vec::new(),
+            lanes: None,
             turns: Default::default(),
             batched: true,
             entry: None,
@@ -119,45 +160,64 @@ impl Store {
         Error::rpc(&self.address, status)
     }
 
+    /// Returns what to await before [`Store::send`], if the request's connection is still being opened.
+    pub fn opening(&self, bytes: usize, call: &Call) -> Option<BoxFuture<'static, ()>> {
+        self.lanes.as_ref()?.side(bytes, call.is_urgent)?.opening(call.left() / 2)
+    }
+
     /// Picks a connection round-robin. Consecutive batched writes stay on one connection for [`TURN_BYTES`], so that they share a
     /// message, as do their small responses. Reads always rotate, because their response size is unknown.
-    fn connection(&self, effect: Effect, bytes: usize) -> &Connection {
+    fn connection(&self, effect: Effect, bytes: usize, is_urgent: bool) -> &Connection {
+        let lanes = self.lanes.as_ref().expect("only the simulator's stores have no connections");
+        let side = lanes.side(bytes, is_urgent).and_then(SideLane::connections);
+        let lane = side.unwrap_or(&lanes.ordinary);
         let turn = if self.batched && effect != Effect::Read {
             self.turns[1].fetch_add(bytes.min(TURN_BYTES), Ordering::Relaxed) / TURN_BYTES
         } else {
             self.turns[0].fetch_add(1, Ordering::Relaxed)
         };
-        &self.connections[turn % self.connections.len()]
+        &lane[turn % lane.len()]
     }
 
-    /// Sends a request once, without a deadline. A batched request is normally queued before this returns, so the future does not
+    /// Sends a request of this size once, without a deadline. A batched request is normally queued before this returns, so the future does not
     /// hold it.
     ///
     /// A large request uses a unary RPC. So does one with `alone` set: it may have ended a batch stream, and then receives its
     /// own error.
-    pub fn send<R: Request>(&self, request: R, alone: bool) -> impl Future<Output = Result<R::Response, Status>> + Send + use<R> {
+    pub fn send<R: Request>(
+        &self,
+        request: R,
+        bytes: usize,
+        alone: bool,
+        is_urgent: bool,
+    ) -> (
+        impl Future<Output = Result<R::Response, Status>> + Send + use<R>,
+        Option<Progress<'_>>,
+    ) {
+        let mut progress = None;
         // Rare paths are boxed here and in `route`, because a future is as large as its largest branch and is moved often.
         let response = if let Some(simulator) = simulator::current() {
             Either::Right(send_simulated(&*simulator, self.id, request))
         } else {
-            let bytes = request.encoded_len();
-            let connection = self.connection(request.effect(), bytes);
+            let connection = self.connection(request.effect(), bytes, is_urgent);
             let command = if self.batched && !alone && bytes <= BATCH_BYTES_MAX {
                 request.into_command()
             } else {
                 Err(request)
             };
+            progress = Some(connection.flow.on_send(bytes, command.is_err()));
             match command {
                 Ok(command) => Either::Left(connection.batch().call(command, bytes)),
                 Err(unary) => Either::Right(connection.send_unary(unary)),
             }
         };
-        async move {
+        let response = async move {
             match response {
                 Either::Left(response) => response_of::<R>(response.await?),
                 Either::Right(response) => response.await,
             }
-        }
+        };
+        (response, progress)
     }
 }
 

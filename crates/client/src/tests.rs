@@ -1,7 +1,8 @@
 //! Enforces the order of the modules.
 
 /// A top-level module may use itself and the layers before its own.
-const LAYERS: [&[&str]; 10] = [
+const LAYERS: [&[&str]; 11] = [
+    &["entry"],
     &[
         "error",
         "injected_bugs",
@@ -12,7 +13,7 @@ const LAYERS: [&[&str]; 10] = [
         "simulator",
         "testing",
     ],
-    &["batch", "cache", "keys", "metrics", "net", "profile"],
+    &["batch", "cache", "keys", "metrics", "net", "profile", "progress"],
     &["call", "relay", "routing", "tuple"],
     &["pd"],
     &["store"],

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use anyhow::{Context, bail};
 use base::{MonoTime, Ts, runtime};
-use client::{AbortKind, Api, ClientOptions, GcPolicy, KeyRange, Keyspace, TlsOptions, TxnClient};
+use client::{Api, ClientOptions, ErrorCode, GcPolicy, KeyRange, Keyspace, TlsOptions, TxnClient};
 use pd::gc::{Gc, GcStates, Scope, life_time};
 use pd::{ClusterRequest, GcRequest, Handle, Liveness, Reply, Request};
 use proto::ferrite_raft as wire;
@@ -275,7 +275,7 @@ impl GcPolicy for Policy {
     /// Skips contradictory locks, which a client can write and which must not stop GC. A store's own failure must stop it.
     fn may_skip(&self, start_ts: Ts, error: &client::Error) -> bool {
         use client::Error::{Aborted, Refused, RolledBack};
-        let is_store_failure = error.abort_kind() == Some(AbortKind::StoreFailure);
+        let is_store_failure = error.last_code() == Some(ErrorCode::StoreFailure);
         let is_malformed = matches!(error, Aborted { .. } | Refused { .. } | RolledBack { .. }) && !is_store_failure;
         if is_malformed {
             warn!(
@@ -319,8 +319,8 @@ async fn connect(reach: &LocalPdEndpoint) -> Result<Vec<TxnClient>, client::Erro
 /// Returns true if the stores rejected the request because they have no keys of the client's API version.
 fn has_no_such_keys(error: &client::Error) -> bool {
     matches!(
-        error.abort_kind(),
-        Some(AbortKind::ApiVersionMismatch | AbortKind::NoTransactions)
+        error.last_code(),
+        Some(ErrorCode::ApiVersionMismatch | ErrorCode::NoTransactions)
     )
 }
 
@@ -340,7 +340,7 @@ mod tests {
             WireError::Key(error) => error.abort,
             other => panic!("expected an error text, got {other:?}"),
         };
-        client::Error::Refused { message }
+        client::Error::from_store(&message)
     }
 
     #[test]
@@ -349,33 +349,33 @@ mod tests {
         let (start_ts, key) = (Ts(10), || txn::Key::from_user(b"k"));
         let dir = "data".to_owned();
         let cases = [
-            (E::PessimisticLockNotFound { start_ts, key: key() }, AbortKind::LockLost),
-            (E::PessimisticLockRolledBack { start_ts, key: key() }, AbortKind::LockLost),
-            (E::LockKindMismatch { start_ts, key: key() }, AbortKind::LockLost),
+            (E::PessimisticLockNotFound { start_ts, key: key() }, ErrorCode::LockLost),
+            (E::PessimisticLockRolledBack { start_ts, key: key() }, ErrorCode::LockLost),
+            (E::LockKindMismatch { start_ts, key: key() }, ErrorCode::LockLost),
             (
                 E::BelowSafePoint {
                     ts: start_ts,
                     safe_point: Ts(20),
                 },
-                AbortKind::BelowSafePoint,
+                ErrorCode::BelowSafePoint,
             ),
-            (E::Corrupt { what: "lock" }, AbortKind::StoreFailure),
-            (E::Engine(engine::Error::DiskFull { dir }), AbortKind::StoreFailure),
-            (E::Invalid { reason: "no keys" }, AbortKind::Other),
+            (E::Corrupt { what: "lock" }, ErrorCode::StoreFailure),
+            (E::Engine(engine::Error::DiskFull { dir }), ErrorCode::StoreFailure),
+            (E::Invalid { reason: "no keys" }, ErrorCode::Other),
             (
                 E::TsTooLarge {
                     ts: start_ts,
                     limit: Ts(5),
                 },
-                AbortKind::Other,
+                ErrorCode::Other,
             ),
         ];
         for (error, kind) in cases {
             let error = received(of_transaction(error.into()));
-            assert_eq!(error.abort_kind(), Some(kind), "{error}");
+            assert_eq!(error.last_code(), Some(kind), "{error}");
             assert_eq!(
                 Policy::default().may_skip(start_ts, &error),
-                kind != AbortKind::StoreFailure,
+                kind != ErrorCode::StoreFailure,
                 "{error}"
             );
         }
@@ -383,19 +383,19 @@ mod tests {
         let cases = [
             (
                 of_raw(raw::Error::ApiVersion { store, request }),
-                AbortKind::ApiVersionMismatch,
+                ErrorCode::ApiVersionMismatch,
             ),
             (
                 of_transaction(transaction::Error::ApiVersion { store, request }),
-                AbortKind::ApiVersionMismatch,
+                ErrorCode::ApiVersionMismatch,
             ),
-            (of_transaction(transaction::Error::NoTransactions), AbortKind::NoTransactions),
-            (of_region(kv::Error::Deadline, OpKind::Swap), AbortKind::Undetermined),
+            (of_transaction(transaction::Error::NoTransactions), ErrorCode::NoTransactions),
+            (of_region(kv::Error::Deadline, OpKind::Swap), ErrorCode::Undetermined),
         ];
         for (error, kind) in cases {
             let error = received(error);
-            assert_eq!(error.abort_kind(), Some(kind), "{error}");
-            assert_eq!(has_no_such_keys(&error), kind != AbortKind::Undetermined, "{error}");
+            assert_eq!(error.last_code(), Some(kind), "{error}");
+            assert_eq!(has_no_such_keys(&error), kind != ErrorCode::Undetermined, "{error}");
         }
     }
 }

@@ -64,10 +64,16 @@ error_codes! {
     Conflict = "conflict",
     /// The keyspace has reached its space quota.
     NoSpace = "no_space",
-    /// A transaction of `open` had a failed write, or a call in flight, at its commit.
+    /// A transaction had a failed write, or a call in flight, at its commit.
     Incomplete = "incomplete",
     /// A key, a write or a response exceeds its limit, or a transaction exceeds a watch's buffer.
     TooLarge = "too_large",
+    /// The cluster is TiKV, which lacks the feature.
+    Unsupported = "unsupported",
+    /// The client has rejected an argument, or a call that is not allowed in this state.
+    Invalid = "invalid",
+    /// A check of a batch did not hold.
+    CheckFailed = "check_failed",
 }
 
 const OPENING: &str = " [code=";

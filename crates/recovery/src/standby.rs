@@ -194,11 +194,13 @@ fn invalidate(state: &mut StandbyCheckpoint, range: &KeyRange) {
 
 fn watch_options(after: Option<Ts>, progress_interval: Duration) -> WatchOptions {
     WatchOptions {
-        after,
+        after: after.map(Into::into),
         progress_interval,
         split_transactions: true,
         // No point before a range deletion is confirmed unless it was read before that deletion.
         skip_erased: true,
+        // A standby of TiKV is compared with its source before its promotion.
+        accept_omissions: true,
         name: "standby".to_owned(),
         ..WatchOptions::default()
     }

@@ -21,6 +21,7 @@ pub mod target;
 pub(crate) mod verify;
 
 pub use checkpoint::create_partial;
+pub use checks::has_keys;
 pub(crate) use dataset::Client;
 pub use dataset::{Dataset, api_version, keyspace_id};
 pub(crate) use error::Context;

@@ -22,7 +22,7 @@ use tonic::metadata::MetadataValue;
 use tonic::transport::{Channel, Endpoint};
 
 use crate::socket::Socket;
-use crate::{ClientOptions, Connector, Error, Liveness, Watchdog};
+use crate::{ClientOptions, Connector, Error, Liveness, Traffic, Watchdog};
 
 /// The user agent by which a listener recognizes the connections of stores and PD members.
 pub const PEER_USER_AGENT: &str = "ferrite-peer";
@@ -81,6 +81,7 @@ pub struct Dialer {
     is_peer: bool,
     /// For the connections of channels.
     liveness: Option<Liveness>,
+    traffic: Option<Arc<Traffic>>,
     /// The `host:port` of the entry port through which new channels go.
     entry: Arc<RwLock<Option<String>>>,
 }
@@ -215,7 +216,7 @@ impl Dialer {
             if self.is_secure() {
                 return endpoint.connect_with_connector(ChannelConnector(self.clone())).await;
             }
-            let (endpoint, connector) = PlainConnector::of(endpoint, self.liveness);
+            let (endpoint, connector) = PlainConnector::of(endpoint, self);
             endpoint.connect_with_connector(connector).await
         })
     }
@@ -238,8 +239,12 @@ impl Dialer {
         prepare(&tcp)?;
         Ok(match &self.connector {
             None => Box::new(Socket(tcp)),
-            Some(connector) => Box::new(handshake(connector, uri, tcp, self.liveness).await?),
+            Some(connector) => Box::new(handshake(connector, uri, self.watch(tcp)).await?),
         })
+    }
+
+    fn watch(&self, tcp: TcpStream) -> Watchdog<Socket> {
+        Watchdog::new(Socket(tcp), self.liveness).counting(self.traffic.clone())
     }
 
     /// Like [`Dialer::connect_lazy`], for code that also runs under a simulator.
@@ -247,9 +252,11 @@ impl Dialer {
         crate::Channel::new(endpoint, |endpoint| self.connect_lazy(endpoint))
     }
 
-    /// Like [`Dialer::connect_watched`], for code that also runs under a simulator.
-    pub fn watched_channel(&self, endpoint: Endpoint, liveness: Liveness) -> crate::Channel {
-        crate::Channel::new(endpoint, |endpoint| self.connect_watched(endpoint, liveness))
+    /// Like [`Dialer::connect_watched`], for code that also runs under a simulator. The bytes of its sockets count in `traffic`.
+    pub fn watched_channel(&self, endpoint: Endpoint, liveness: Liveness, traffic: Arc<Traffic>) -> crate::Channel {
+        let traffic = Some(traffic);
+        let dialer = Dialer { traffic, ..self.clone() };
+        crate::Channel::new(endpoint, |endpoint| dialer.connect_watched(endpoint, liveness))
     }
 
     /// Like [`Dialer::connect_lazy`], and a [`Watchdog`] breaks a connection that is dead. The server must allow pings while idle.
@@ -271,7 +278,7 @@ impl Dialer {
         if self.is_secure() {
             return endpoint.connect_with_connector_lazy(ChannelConnector(self.clone()));
         }
-        let (endpoint, connector) = PlainConnector::of(endpoint, self.liveness);
+        let (endpoint, connector) = PlainConnector::of(endpoint, self);
         endpoint.connect_with_connector_lazy(connector)
     }
 }
@@ -314,22 +321,17 @@ async fn dial(uri: &Uri) -> io::Result<TcpStream> {
 }
 
 /// Performs the handshake. The server's certificate must cover the host of `uri`.
-async fn handshake(
-    connector: &Connector,
-    uri: &Uri,
-    tcp: TcpStream,
-    liveness: Option<Liveness>,
-) -> io::Result<TlsStream<Watchdog<Socket>>> {
+async fn handshake(connector: &Connector, uri: &Uri, socket: Watchdog<Socket>) -> io::Result<TlsStream<Watchdog<Socket>>> {
     let name = ServerName::try_from(host(uri)?.to_owned()).map_err(|_| bad_address())?;
-    connector.connect(name, Watchdog::new(Socket(tcp), liveness)).await
+    connector.connect(name, socket).await
 }
 
 /// Opens the plaintext connections of a gRPC channel, as tonic would, but as [`Socket`]s.
-struct PlainConnector(HttpConnector, Option<Liveness>);
+struct PlainConnector(HttpConnector, Dialer);
 
 impl PlainConnector {
     /// Returns the connector for an endpoint's TCP options, and the endpoint to use it with.
-    fn of(endpoint: Endpoint, liveness: Option<Liveness>) -> (Endpoint, PlainConnector) {
+    fn of(endpoint: Endpoint, dialer: &Dialer) -> (Endpoint, PlainConnector) {
         let mut http = HttpConnector::new();
         http.enforce_http(false);
         http.set_nodelay(endpoint.get_tcp_nodelay());
@@ -341,7 +343,7 @@ impl PlainConnector {
         // `ConnectError` either, which shows that a request was not sent.
         (
             endpoint.connect_timeout(RESOLVE_AND_CONNECT_MAX),
-            PlainConnector(http, liveness),
+            PlainConnector(http, dialer.clone()),
         )
     }
 }
@@ -356,8 +358,8 @@ impl tower::Service<Uri> for PlainConnector {
     }
 
     fn call(&mut self, uri: Uri) -> Self::Future {
-        let (connected, liveness) = (self.0.call(uri), self.1);
-        async move { Ok(TokioIo::new(Watchdog::new(Socket(connected.await?.into_inner()), liveness))) }.boxed()
+        let (connected, dialer) = (self.0.call(uri), self.1.clone());
+        async move { Ok(TokioIo::new(dialer.watch(connected.await?.into_inner()))) }.boxed()
     }
 }
 

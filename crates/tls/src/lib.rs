@@ -26,7 +26,6 @@ mod inspect;
 mod names;
 mod pem;
 mod probe;
-mod released;
 mod reload;
 mod socket;
 mod watchdog;
@@ -45,9 +44,7 @@ pub use names::common_names;
 pub use pem::Pem;
 pub use probe::Handshake;
 pub use reload::Check;
-pub use watchdog::{Liveness, Watchdog};
-#[doc(hidden)]
-pub use {accept::ClientAuth as Clients, explain::explain_error as fault};
+pub use watchdog::{Liveness, Traffic, Watchdog};
 
 use std::sync::Arc;
 

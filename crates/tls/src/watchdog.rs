@@ -9,6 +9,8 @@
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -24,10 +26,18 @@ pub struct Liveness {
     pub timeout: Duration,
 }
 
+/// Counts the bytes of a channel's connections.
+#[derive(Debug, Default)]
+pub struct Traffic {
+    pub read: AtomicU64,
+    pub written: AtomicU64,
+}
+
 /// Wraps a connection that one task both reads and writes.
 pub struct Watchdog<T> {
     io: T,
     timer: Option<Timer>,
+    traffic: Option<Arc<Traffic>>,
 }
 
 struct Timer {
@@ -55,10 +65,18 @@ impl<T> Watchdog<T> {
             is_write_blocked: false,
             sleep: Box::pin(tokio::time::sleep(liveness.ping_after)),
         });
-        Watchdog { io, timer }
+        let traffic = None;
+        Watchdog { io, timer, traffic }
+    }
+
+    pub(crate) fn counting(self, traffic: Option<Arc<Traffic>>) -> Watchdog<T> {
+        Watchdog { traffic, ..self }
     }
 
     fn on_write(&mut self, cx: &mut Context<'_>, written: Poll<io::Result<usize>>) -> Poll<io::Result<usize>> {
+        if let (Some(traffic), Poll::Ready(Ok(bytes))) = (&self.traffic, &written) {
+            traffic.written.fetch_add(*bytes as u64, Ordering::Relaxed);
+        }
         let Some(timer) = &mut self.timer else { return written };
         let was_blocked = std::mem::replace(&mut timer.is_write_blocked, written.is_pending());
         if written.is_pending() {
@@ -97,7 +115,13 @@ impl Timer {
 
 impl<T: AsyncRead + Unpin> AsyncRead for Watchdog<T> {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        let before = buffer.filled().len();
         let read = Pin::new(&mut self.io).poll_read(cx, buffer);
+        if let Some(traffic) = self.traffic.as_ref().filter(|_| read.is_ready()) {
+            traffic
+                .read
+                .fetch_add((buffer.filled().len() - before) as u64, Ordering::Relaxed);
+        }
         let Some(timer) = &mut self.timer else { return read };
         if read.is_pending() {
             return timer.poll_expired(cx).map(Err);

@@ -32,7 +32,7 @@ async fn main() -> Result<()> {
 async fn create(db: &Database, show: &str, seats: usize) -> Result<&'static str> {
     let key = tuple::pack(("show", show));
     let put = Mutation::put(key.clone(), seats.to_string());
-    Ok(match db.apply([Check::absent(key)], [put]).await? {
+    Ok(match db.try_apply([Check::absent(key)], [put]).await? {
         Applied::Committed { .. } => "created",
         Applied::CheckFailed { .. } => "exists",
     })
@@ -58,7 +58,7 @@ async fn hold(txn: &mut Transaction, show: &str, customer: &str, ttl: Duration) 
 async fn confirm(db: &Database, show: &str, customer: &str) -> Result<&'static str> {
     let key = tuple::pack(("seat", show, customer));
     let put = Mutation::put(key.clone(), "booked");
-    Ok(match db.apply([Check::exists(key)], [put]).await? {
+    Ok(match db.try_apply([Check::exists(key)], [put]).await? {
         Applied::Committed { .. } => "booked",
         Applied::CheckFailed { .. } => "no hold",
     })

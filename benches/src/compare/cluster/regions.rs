@@ -46,7 +46,8 @@ impl Cluster {
                     return Ok(());
                 }
                 let [region, from, to] = [region.id, peer.store_id, target.id].map(|id| id.to_string());
-                self.ctl(&["operator", "add", "transfer-peer", &region, &from, &to]).await?;
+                self.ctl(&["placement", "operator", "add", "transfer-peer", &region, &from, &to])
+                    .await?;
             }
             bail!("its replicas are {:?}", region.peers)
         })

@@ -2,9 +2,10 @@
 
 use base::Ts;
 use bytes::Bytes;
+use futures::stream::BoxStream;
 
-use super::{Entry, Key, Keys, Scan};
-use crate::{Error, Pair, ReadFrom, ScanOptions};
+use super::{Key, Keys, Scan};
+use crate::{Entry, Error, Pair, ReadFrom, ScanOptions};
 
 /// A view whose reads all see the same moment; see [`Database::snapshot`](super::Database::snapshot).
 #[derive(Clone)]
@@ -33,13 +34,26 @@ impl Snapshot {
 
     /// Like [`Snapshot::get`], with the commit timestamp and the expiry.
     pub async fn get_entry(&self, key: impl Key) -> Result<Option<Entry>, Error> {
-        Ok(self.0.get_exact_entry(key.into_key()).await?.map(Entry::new))
+        self.0.get_entry(key.into_key()).await
     }
 
     /// Returns the values of `keys` in the same order.
     pub async fn get_many(&self, keys: impl IntoIterator<Item = impl Key>) -> Result<Vec<Option<Bytes>>, Error> {
         let keys = Vec::from_iter(keys.into_iter().map(Key::into_key));
         Ok(values_of(&keys, &self.0.batch_get(keys.clone()).await?))
+    }
+
+    /// Like [`Snapshot::get_many`], with commit timestamps and expiries.
+    pub async fn get_entries(&self, keys: impl IntoIterator<Item = impl Key>) -> Result<Vec<Option<Entry>>, Error> {
+        let keys = Vec::from_iter(keys.into_iter().map(Key::into_key));
+        let entries = self.0.batch_get_entries(keys.clone()).await?;
+        let position = |key: &Bytes| entries.binary_search_by(|entry| entry.key.cmp(key)).ok();
+        Ok(keys.iter().map(|key| position(key).map(|at| entries[at].clone())).collect())
+    }
+
+    /// Like [`Snapshot::scan_with`], with commit timestamps and expiries.
+    pub fn scan_entries(&self, keys: impl Keys, options: ScanOptions) -> BoxStream<'static, Result<Entry, Error>> {
+        self.0.scan_entries(keys.into_range(), options)
     }
 
     /// Streams the pairs of a prefix or a range in key order.

@@ -1,7 +1,4 @@
 //! The codes of errors.
-//!
-//! Programs match the fields of [`Error::Refused`] and [`Error::Aborted`], so those variants cannot get another one. Their
-//! `message` carries the code as a suffix instead, as on the wire, and `Display` omits it.
 
 use crate::{Error, ErrorCode};
 
@@ -9,8 +6,9 @@ impl Error {
     /// Returns the machine-readable cause of this error, or [`ErrorCode::Other`] if there is none beyond its variant.
     pub fn code(&self) -> ErrorCode {
         match self {
-            Error::Refused { message } | Error::Aborted { message, .. } => ErrorCode::decode(message),
+            Error::Refused { code, .. } | Error::Aborted { code, .. } => *code,
             Error::WriteConflict { .. } => ErrorCode::Conflict,
+            Error::CheckFailed { .. } => ErrorCode::CheckFailed,
             Error::Undetermined { .. } => ErrorCode::Undetermined,
             Error::Rpc { status, .. } if status.code() == tonic::Code::PermissionDenied && self.is_rejection() => {
                 ErrorCode::NoGrant
@@ -26,24 +24,33 @@ impl Error {
         self.code() == ErrorCode::Conflict
     }
 
-    /// Returns why a store rejected or aborted the request, or `None` if this error has another cause. Unlike [`Error::code`], it
+    /// Returns why the request was rejected or aborted, or `None` if this error has another cause. Unlike [`Error::code`], it
     /// reports the last attempt of a call that has timed out or has an unknown outcome.
-    pub fn abort_kind(&self) -> Option<ErrorCode> {
-        if let Some(unsettled) = self.unsettled() {
-            return unsettled.last.as_ref()?.abort_kind();
-        }
+    pub fn last_code(&self) -> Option<ErrorCode> {
         match self {
-            Error::Refused { .. } | Error::Aborted { .. } => Some(self.code()),
-            Error::DeadlineExceeded { last, .. } | Error::Undetermined { last } => last.as_ref()?.abort_kind(),
+            Error::Refused { code, .. } | Error::Aborted { code, .. } => Some(*code),
+            Error::DeadlineExceeded { last, .. } | Error::Undetermined { last, .. } => last.as_ref()?.last_code(),
             _ => None,
         }
     }
 
-    /// Creates a rejection that the client itself has decided.
-    pub(crate) fn refused(code: ErrorCode, text: impl std::fmt::Display) -> Error {
-        Error::Refused {
-            message: code.attach(text),
-        }
+    /// Converts the text with which a store has rejected a request. Its code is a suffix.
+    pub fn from_store(text: &str) -> Error {
+        Error::refused(ErrorCode::decode(text), ErrorCode::detach(text).0)
+    }
+
+    pub(crate) fn refused(code: ErrorCode, message: impl std::fmt::Display) -> Error {
+        let message = message.to_string();
+        Error::Refused { code, message }
+    }
+
+    pub(crate) fn invalid(message: impl std::fmt::Display) -> Error {
+        Error::refused(ErrorCode::Invalid, message)
+    }
+
+    pub(crate) fn aborted(start_ts: base::Ts, code: ErrorCode, message: impl std::fmt::Display) -> Error {
+        let message = message.to_string();
+        Error::Aborted { start_ts, code, message }
     }
 }
 
@@ -52,18 +59,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn display_omits_the_code() {
-        let error = Error::refused(ErrorCode::Fenced, "any wording");
-        assert_eq!(error.code(), ErrorCode::Fenced);
+    fn a_stores_code_becomes_a_field() {
+        let error = Error::from_store(&ErrorCode::Fenced.attach("any wording"));
+        assert!(matches!(&error, Error::Refused { code: ErrorCode::Fenced, message } if message == "any wording"));
         assert_eq!(error.to_string(), "store rejected the request: any wording");
     }
 
     #[test]
     fn an_unknown_outcome_is_never_a_conflict() {
-        let (start_ts, message) = (base::Ts(1), ErrorCode::Conflict.attach("yielded"));
-        let conflict = Error::Aborted { start_ts, message };
+        let conflict = Error::aborted(base::Ts(1), ErrorCode::Conflict, "yielded");
         assert!(conflict.is_conflict());
-        let last = Some(Box::new(conflict));
-        assert_eq!(Error::Undetermined { last }.code(), ErrorCode::Undetermined);
+        let (token, last) = (None, Some(Box::new(conflict)));
+        assert_eq!(Error::Undetermined { token, last }.code(), ErrorCode::Undetermined);
     }
 }

@@ -6,7 +6,7 @@ use std::str::FromStr;
 use base::Ts;
 use bytes::Bytes;
 
-use super::Error;
+use super::{Error, ErrorCode};
 
 /// Identifies a transaction whose commit has an unknown outcome. [`Error::token`] returns it.
 ///
@@ -43,7 +43,7 @@ impl CommitToken {
     pub(crate) fn too_old(&self) -> Error {
         let start_ts = self.start_ts;
         let message = format!("GC or a break in history may have removed the outcome of transaction {start_ts}");
-        Error::Refused { message }
+        Error::refused(ErrorCode::Other, message)
     }
 
     fn parse(text: &str) -> Option<CommitToken> {
@@ -98,16 +98,14 @@ impl FromStr for CommitToken {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<CommitToken, Error> {
-        CommitToken::parse(text).ok_or_else(|| Error::Refused {
-            message: "the commit token is malformed: pass the whole token of an undetermined error".into(),
-        })
+        CommitToken::parse(text)
+            .ok_or_else(|| Error::invalid("the commit token is malformed: pass the whole token of an undetermined error"))
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::AbortKind;
 
     fn token(primary: &'static [u8]) -> CommitToken {
         CommitToken {
@@ -154,12 +152,10 @@ mod tests {
 
     #[test]
     fn an_error_keeps_its_cause_beside_the_token() {
-        let message = AbortKind::Fenced.attach("the keys belong to a standby");
-        let last = Some(Box::new(Error::Refused { message }));
-        assert_eq!(Error::Undetermined { last: None }.token(), None);
-        let error = Error::Undetermined { last }.with_token(token(b"key"));
+        let last = Some(Box::new(Error::refused(ErrorCode::Fenced, "the keys belong to a standby")));
+        let error = Error::Undetermined { token: None, last }.with_token(token(b"key"));
         assert_eq!(error.token(), Some(&token(b"key")));
-        assert_eq!(error.abort_kind(), Some(AbortKind::Fenced));
+        assert_eq!(error.last_code(), Some(ErrorCode::Fenced));
         assert!(base::log::chain(&error).to_string().contains("standby"));
     }
 }

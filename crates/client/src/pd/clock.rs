@@ -45,7 +45,7 @@ impl Pd {
         });
         let response = response.await?;
         if !response.error.is_empty() {
-            return Err(Error::refused(ErrorCode::Fenced, response.error));
+            return Err(Error::refused(ErrorCode::Fenced, ErrorCode::detach(&response.error).0));
         }
         Ok((Ts(response.ts), (response.time_ms > 0).then_some(WallTime(response.time_ms))))
     }

@@ -69,7 +69,7 @@ pub fn relays_among(mut stores: Vec<Store>) -> Vec<String> {
 }
 
 async fn store(dialer: &Dialer, path: Path) -> Option<Path> {
-    let mut client = TikvClient::new(net::to_store(dialer, path.first_hop()).ok()?);
+    let mut client = TikvClient::new(net::to_store(dialer, path.first_hop(), Default::default()).ok()?);
     let request = tls::forwarded_to(path.is_relayed().then_some(&path.target), GetHealthFeedbackRequest::default());
     let response = runtime::timeout(PROBE_TIMEOUT, client.get_health_feedback(request)).await;
     matches!(response, Ok(Ok(_))).then_some(path)

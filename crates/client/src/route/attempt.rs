@@ -21,6 +21,7 @@ use crate::call::Call;
 use crate::error::ErrorCode;
 use crate::error::{is_rejection, was_not_sent};
 use crate::metrics::RequestOutcome;
+use crate::progress::{self, Progress};
 use crate::request::{Command, Effect, Request, Response};
 use crate::retry::Cause;
 use crate::store::{Store, is_removed};
@@ -96,20 +97,28 @@ impl Router {
         let Some(attempt) = self.prepare_attempt(call, region, effect, context).await? else {
             return Ok(None);
         };
+        let bytes = request.encoded_len();
+        if let Some(opening) = attempt.store.opening(bytes, call) {
+            opening.await;
+        }
         let counted = self.jitter.counters.begin(R::COMMAND);
         let span = attempt.span(R::COMMAND, region);
-        let mut sent = pin!(attempt.store.send(request, call.take_broken()).instrument(span));
+        let (sent, mut progress) = attempt.store.send(request, bytes, call.take_broken(), call.is_urgent);
+        let mut sent = pin!(sent.instrument(span));
         let response = match runtime::timeout(attempt.initial_timeout(), &mut sent).await {
             Ok(response) => response.map_err(Failure::Rpc),
             Err(_elapsed) => tokio::select! {
                 biased;
                 response = sent => response.map_err(Failure::Rpc),
-                failure = self.attempt_deadline(region, &attempt) => Err(failure),
+                failure = self.attempt_deadline(region, &attempt, progress.as_mut()) => Err(failure),
             },
         };
         let failure = match response {
             Ok(mut response) => {
                 attempt.store.on_response();
+                if progress.as_ref().is_some_and(Progress::on_response) {
+                    call.on_progress();
+                }
                 match response.take_region_error() {
                     Some(error) => Failure::Region(error),
                     None if !response.error().is_empty() => Failure::Refused(response.error().to_owned()),
@@ -158,9 +167,8 @@ impl Router {
         if call.for_ferrite && !store.is_ferrite {
             // The store may be replaced before the next call.
             self.stores.mark_stale(id, &store);
-            return Err(Error::Refused {
-                message: "only Ferrite stores support deleting a key with compare-and-swap".into(),
-            });
+            let message = "only Ferrite stores support deleting a key with compare-and-swap";
+            return Err(Error::refused(ErrorCode::Unsupported, message));
         }
         let left = call.left();
         // Do not send a request after the deadline, because its outcome would be unknown.
@@ -184,8 +192,16 @@ impl Router {
 
     /// Completes when the attempt times out or the region's leader moves to another store. A hung or partitioned store returns no
     /// error, but its regions soon elect new leaders, which PD reports.
-    fn attempt_deadline<'a>(&'a self, asked: &'a Arc<Region>, attempt: &Attempt) -> BoxFuture<'a, Failure> {
-        let rest = attempt.timeout - attempt.initial_timeout();
+    fn attempt_deadline<'a>(
+        &'a self,
+        asked: &'a Arc<Region>,
+        attempt: &Attempt,
+        mut progress: Option<&'a mut Progress<'_>>,
+    ) -> BoxFuture<'a, Failure> {
+        let (timeout, mut end) = (
+            attempt.timeout,
+            runtime::now() + (attempt.timeout - attempt.initial_timeout()),
+        );
         let moved = async {
             let mut seen = self.reload_region(asked).await;
             while seen.store() == asked.store() {
@@ -194,10 +210,23 @@ impl Router {
             }
         };
         Box::pin(async move {
-            if !rest.is_zero() && runtime::timeout(rest, moved).await.is_ok() {
-                Failure::Rpc(Status::unavailable("the region's leader changed"))
-            } else {
-                Failure::Late
+            let mut moved = pin!(moved);
+            loop {
+                if progress.as_mut().is_some_and(|progress| progress.has_advanced()) {
+                    end = runtime::now() + timeout;
+                }
+                let rest = end.since(runtime::now());
+                if rest.is_zero() {
+                    return Failure::Late;
+                }
+                let interval = if progress.is_some() {
+                    rest.min(progress::INTERVAL)
+                } else {
+                    rest
+                };
+                if runtime::timeout(interval, &mut moved).await.is_ok() {
+                    return Failure::Rpc(Status::unavailable("the region's leader changed"));
+                }
             }
         })
     }
@@ -225,7 +254,7 @@ impl Router {
                     if effect == Effect::WriteOnce && ErrorCode::decode(&message) == ErrorCode::Undetermined {
                         call.on_undetermined();
                     }
-                    Err(call.failed(Error::Refused { message }))
+                    Err(call.failed(Error::from_store(&message)))
                 }
                 Failure::Rpc(status) if attempt.is_replica_read && !is_rejection(&status) => {
                     self.on_unreachable_replica(call, store, Some(id), status).await
@@ -331,8 +360,13 @@ impl Router {
             Step::Undetermined => self.after_undetermined(call, effect, Cause::Stale, last).await,
             Step::Refuse => {
                 let is_too_large = error.raft_entry_too_large.as_ref().is_some_and(|entry| entry.entry_size > 0);
-                let code = if is_too_large { ErrorCode::TooLarge } else { ErrorCode::Other };
-                Err(call.failed(Error::refused(code, describe(error))))
+                let text = describe(error);
+                let code = if is_too_large {
+                    ErrorCode::TooLarge
+                } else {
+                    ErrorCode::decode(&text)
+                };
+                Err(call.failed(Error::refused(code, ErrorCode::detach(&text).0)))
             }
         }
     }

@@ -7,6 +7,7 @@
 
 mod after_reads;
 mod batch;
+mod hold;
 mod hot_counter;
 mod in_store;
 mod in_transaction;
@@ -15,26 +16,33 @@ mod reserved;
 use base::Ts;
 use base::apply::CounterError;
 
-use self::after_reads::EarlierReads;
+use self::after_reads::{EarlierReads, with_overwritten_keys};
 use self::batch::Batch;
 pub use self::batch::{Check, Mutation};
+pub use self::hold::Hold;
 pub(super) use self::in_store::wire_check;
+use self::in_transaction::Attempts;
 use self::reserved::Starts;
-use super::{Entry, Isolation, TxnClient};
+use super::TxnClient;
+use super::lease::is_guard;
 use crate::call::Call;
-use crate::{CommitToken, Error, ErrorCode, KeyRange};
+use crate::{CommitToken, Entry, Error, ErrorCode, Isolation, KeyRange};
 
 /// The result of [`TxnClient::apply`].
 #[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Committed {
+    /// Without mutations, this is the timestamp at which the checks held.
+    pub commit_ts: Ts,
+    /// The new value for each add, min and max, in the order of the mutations.
+    pub counters: Vec<i64>,
+}
+
+/// The result of [`TxnClient::try_apply`].
+#[derive(Clone, Debug, PartialEq, Eq)]
 #[must_use = "a check may have failed"]
 pub enum Applied {
-    /// All checks held, and all mutations are committed.
-    Committed {
-        /// Without mutations, this is the timestamp at which the checks held.
-        commit_ts: Ts,
-        /// The new value for each add, min and max, in the order of the mutations.
-        counters: Vec<i64>,
-    },
+    /// All checks held, and all mutations are committed; see [`Committed`].
+    Committed { commit_ts: Ts, counters: Vec<i64> },
     /// Nothing was changed, and the batch never applies.
     CheckFailed {
         /// The position of the first check that failed.
@@ -54,16 +62,29 @@ impl TxnClient {
     ///
     /// # Errors
     /// After [`Error::Undetermined`], pass [`Error::token`] to [`TxnClient::outcome`]. After any other error, the batch never
-    /// applies. A counter that is not numeric or would overflow gives [`Error::Refused`] with
-    /// [`AbortKind::NotNumeric`](crate::AbortKind::NotNumeric) or [`AbortKind::Overflow`](crate::AbortKind::Overflow).
-    pub async fn apply(&self, checks: Vec<Check>, mutations: Vec<Mutation>) -> Result<Applied, Error> {
+    /// applies. A failed check gives [`Error::CheckFailed`], or [`ErrorCode::GuardFailed`] if it is the guard of a lock. A counter
+    /// can give [`ErrorCode::NotNumeric`] or [`ErrorCode::Overflow`].
+    pub async fn apply(&self, checks: Vec<Check>, mutations: Vec<Mutation>) -> Result<Committed, Error> {
+        let guards = Vec::from_iter((0..checks.len()).filter(|index| is_guard(&checks[*index])));
+        match self.try_apply(checks, mutations).await? {
+            Applied::Committed { commit_ts, counters } => Ok(Committed { commit_ts, counters }),
+            Applied::CheckFailed { index, .. } if guards.contains(&index) => {
+                let message = format!("the lock that check {index} guards is not held, so nothing was written");
+                Err(Error::refused(ErrorCode::GuardFailed, message))
+            }
+            Applied::CheckFailed { index, current } => Err(Error::CheckFailed { index, current }),
+        }
+    }
+
+    /// Like [`TxnClient::apply`], but a failed check is a result.
+    pub async fn try_apply(&self, checks: Vec<Check>, mutations: Vec<Mutation>) -> Result<Applied, Error> {
         self.apply_with(checks, mutations, None, None).await
     }
 
-    /// For Ferrite's HTTP API: like [`TxnClient::apply`], with two additions.
+    /// For Ferrite's HTTP API: like [`TxnClient::try_apply`], with two additions.
     ///
     /// It fails with [`Error::WriteConflict`] unless the ranges of `reads` hold the same at the commit timestamp as at theirs,
-    /// which must be in the past. A failed check takes precedence. Without mutations, the ranges do not matter.
+    /// which must be in the past. Mutated keys count as read, except for counters. A failed check takes precedence. Without mutations, the ranges do not matter.
     ///
     /// At most one call commits with a `token` from [`TxnClient::reserve_token`], and [`TxnClient::outcome`] settles all of them.
     #[doc(hidden)]
@@ -83,13 +104,7 @@ impl TxnClient {
         if batch.mutations.is_empty() {
             return Box::pin(self.check_only(&mut call, &batch)).await;
         }
-        for mutation in &batch.mutations {
-            core.check_ttl_support(mutation.ttl)?;
-        }
-        let earlier = match reads.filter(|(_, ranges)| !ranges.is_empty()) {
-            Some((ts, ranges)) => Some(Box::pin(self.repeat_reads(&mut call, &batch, ts, ranges)).await?),
-            None => None,
-        };
+        let earlier = self.prepare(&mut call, &batch, reads).await?;
         let in_store = match &earlier {
             Some(earlier) => Box::pin(earlier.apply_in_store(core, &mut call, &batch, token)).await?,
             None => core.apply_in_store(&mut call, &batch, token).await?,
@@ -98,6 +113,24 @@ impl TxnClient {
             Some(applied) => Ok(applied),
             None => Box::pin(self.apply_with_locks(&mut call, &batch, earlier, token)).await,
         }
+    }
+
+    /// Checks that the cluster supports a batch, and finds out what its caller has read.
+    async fn prepare(
+        &self,
+        call: &mut Call,
+        batch: &Batch,
+        reads: Option<(Ts, Vec<KeyRange>)>,
+    ) -> Result<Option<EarlierReads>, Error> {
+        for mutation in &batch.mutations {
+            self.core.check_ttl_support(mutation.ttl)?;
+        }
+        let Some((ts, ranges)) = reads else { return Ok(None) };
+        let ranges = with_overwritten_keys(ranges, batch);
+        if ranges.is_empty() {
+            return Ok(None);
+        }
+        Box::pin(self.repeat_reads(call, batch, ts, ranges)).await.map(Some)
     }
 
     /// Runs a batch that no single request has applied.
@@ -123,7 +156,7 @@ impl TxnClient {
         {
             return Ok(applied);
         }
-        Box::pin(client.apply_in_transaction(batch, call.left(), earlier, starts)).await
+        Box::pin(client.apply_in_transaction(batch, call.left(), earlier, Attempts::New(starts))).await
     }
 }
 

@@ -181,6 +181,10 @@ impl Buffer {
         self.ops.keys()
     }
 
+    pub fn has_key(&self, key: &Bytes) -> bool {
+        self.ops.contains_key(key)
+    }
+
     pub fn has_key_in(&self, range: &KeyRange) -> bool {
         let first = self.ops.range::<Bytes, _>(&range.start..).next();
         first.is_some_and(|(key, _)| range.contains(key))

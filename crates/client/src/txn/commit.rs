@@ -341,10 +341,7 @@ impl Core {
         let is_skipped = plan.validation.is_empty() || (pushes > 0 && injected_bugs::on(Bug::PushedCommitNotValidated));
         if !is_skipped && pushes >= PUSHES_MAX + STOPS_MAX {
             let text = "validating its reads takes longer than the readers of its writes can wait: read less, or from a snapshot";
-            return Err(Error::Aborted {
-                start_ts: plan.start_ts,
-                message: ErrorCode::Conflict.attach(text),
-            });
+            return Err(Error::aborted(plan.start_ts, ErrorCode::Conflict, text));
         }
         if !is_skipped && pushes >= PUSHES_MAX {
             Box::pin(self.stop_pushes(call, &plan.primary, plan.start_ts)).await?;
@@ -353,6 +350,7 @@ impl Core {
         if commit_ts > plan.commit_ts_limit {
             return Err(Error::Aborted {
                 start_ts: plan.start_ts,
+                code: ErrorCode::Other,
                 message: format!("commit timestamp {commit_ts} is above the limit {}", plan.commit_ts_limit),
             });
         }

@@ -20,8 +20,7 @@ use crate::route::PARTS_AT_ONCE;
 /// Other clients may roll a transaction back after this long without a heartbeat. Readers wait at most this long, so it is below
 /// the default deadline.
 pub(crate) const TTL: Duration = Duration::from_secs(3);
-/// The additional TTL for each full request in flight. Heartbeats queue behind those requests, on the connection and in the
-/// stores.
+/// The additional TTL for each full request in flight. Heartbeats queue behind those requests in the stores.
 const TTL_PER_PART: Duration = Duration::from_millis(500);
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -118,6 +117,7 @@ impl Core {
             ..Default::default()
         };
         let mut call = Call::begin(ttl.grace, &self.router.jitter);
+        call.is_urgent = true;
         match self.router.single(&mut call, primary, request).await {
             // The primary lock may not exist yet, or may be gone. The transaction's own requests report that.
             Ok(response) => drop(check(response.error)),

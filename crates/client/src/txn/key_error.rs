@@ -94,25 +94,22 @@ impl KeyFailure {
                 }
             }
             KeyFailure::TxnNotFound | KeyFailure::LockNotFound => Error::RolledBack { start_ts },
-            KeyFailure::CommitTsExpired => aborted(start_ts, "its commit timestamp has expired"),
-            KeyFailure::PrimaryMismatch => aborted(start_ts, "a lock's primary key does not match the transaction's primary"),
-            KeyFailure::Aborted(message) => aborted(start_ts, &message),
-            KeyFailure::Refused(message) => Error::Refused { message },
+            KeyFailure::CommitTsExpired => Error::aborted(start_ts, ErrorCode::Other, "its commit timestamp has expired"),
+            KeyFailure::PrimaryMismatch => Error::aborted(
+                start_ts,
+                ErrorCode::Other,
+                "a lock's primary key does not match the transaction's primary",
+            ),
+            KeyFailure::Aborted(text) => Error::aborted(start_ts, ErrorCode::decode(&text), ErrorCode::detach(&text).0),
+            KeyFailure::Refused(text) => Error::from_store(&text),
         }
-    }
-}
-
-fn aborted(start_ts: Ts, message: &str) -> Error {
-    Error::Aborted {
-        start_ts,
-        message: message.to_owned(),
     }
 }
 
 /// Returns the error of a commit that aborts because waiting for `lock` could deadlock.
 pub(crate) fn yielded(start_ts: Ts, lock: &kvrpcpb::LockInfo) -> Error {
     let text = format!("yielded to transaction {}, which holds a lock", lock.lock_version);
-    aborted(start_ts, &ErrorCode::Conflict.attach(text))
+    Error::aborted(start_ts, ErrorCode::Conflict, text)
 }
 
 /// Returns the error for being blocked by `lock`.

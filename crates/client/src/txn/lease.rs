@@ -91,7 +91,7 @@ impl LeaseOptions {
         } else {
             return Ok(());
         };
-        Err(Error::Refused { message })
+        Err(Error::invalid(message))
     }
 }
 
@@ -106,7 +106,7 @@ impl TxnClient {
         options.check()?;
         tokio::select! {
             biased;
-            () = self.closer.closed() => Err(Error::Refused { message: "the client was closed during the wait for a lock".into() }),
+            () = self.closer.closed() => Err(Error::invalid("the client was closed during the wait for a lock")),
             acquired = Box::pin(self.wait_for_lease(key.into(), &options)) => acquired,
         }
     }
@@ -202,6 +202,12 @@ impl Lease {
     }
 }
 
+impl From<&Lease> for Check {
+    fn from(lease: &Lease) -> Check {
+        lease.guard()
+    }
+}
+
 impl std::fmt::Debug for Lease {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Lease").field("token", &self.token).finish_non_exhaustive()
@@ -215,9 +221,7 @@ pub(super) fn is_guard(check: &Check) -> bool {
 
 fn decode_record(record: &Bytes) -> Result<(Ts, Bytes), Error> {
     let decoded = lease::decode_record(record).map(|(id, value)| (id, record.slice_ref(value)));
-    decoded.ok_or_else(|| Error::Refused {
-        message: "the key of the lock holds a value that is not a lease: give the lock a key of its own".into(),
-    })
+    decoded.ok_or_else(|| Error::invalid("the key of the lock holds a value that is not a lease: give the lock a key of its own"))
 }
 
 /// Returns the error of an attempt that has found `record` in the key.

@@ -9,7 +9,7 @@
 //!
 //! Invariants:
 //!
-//! - A commit has every write that was started, unless it was rejected or undone.
+//! - A commit has every write that was started, unless it was undone.
 //! - In 2PC, no key is committed before the primary.
 //! - A transaction is rolled back only if it is certainly not committed.
 //! - `run` starts an attempt only when no earlier one can commit.
@@ -56,12 +56,11 @@ use futures::future::BoxFuture;
 use futures::{StreamExt, TryStreamExt};
 use tls::Dialer;
 
-pub use apply::{Applied, Check, Mutation};
-pub use entry::{Entry, ExactEntry};
+pub use apply::{Applied, Check, Committed, Hold, Mutation};
 pub use gc::GcPolicy;
 pub use gc::ranges::ranges_to_scan;
 pub use lease::{Lease, LeaseOptions};
-pub use options::{Isolation, LockWait, TxnOptions};
+pub use options::{LockWait, TxnOptions};
 pub use outcome::Outcome;
 pub use run::{Run, RunOptions, RunStep};
 pub use snapshot::Snapshot;
@@ -76,8 +75,8 @@ use crate::keys::{KeyRange, Mode};
 use crate::pd::Pd;
 use crate::retry::Cause;
 use crate::route::Router;
-use crate::watch::{ChangeKind, Closer, HubSlot, Puts, Record, Source};
-use crate::{ClientOptions, Error, Hint, Metrics, ScanOptions, Watch, WatchError, WatchOptions};
+use crate::watch::{Change, ChangeKind, Closer, HubSlot, Puts, Source};
+use crate::{ClientOptions, Entry, Error, ErrorCode, Hint, Isolation, Metrics, ScanOptions, Watch, WatchError, WatchOptions};
 
 /// A transactional client. Clones share connections, the region cache and the transaction status cache.
 ///
@@ -89,6 +88,8 @@ pub struct TxnClient {
     /// The time limit for each call.
     deadline: Duration,
     isolation: Isolation,
+    /// See [`Call::is_urgent`].
+    is_urgent: bool,
     watches: Arc<HubSlot>,
     closer: Closer,
 }
@@ -117,7 +118,8 @@ impl TxnClient {
     pub async fn connect_with(dialer: Dialer, endpoints: &[impl AsRef<str>], options: ClientOptions) -> Result<TxnClient, Error> {
         Ok(TxnClient {
             deadline: options.deadline,
-            isolation: Isolation::Snapshot,
+            isolation: options.isolation,
+            is_urgent: false,
             watches: Arc::default(),
             closer: Closer::default(),
             core: Arc::new(Core {
@@ -144,11 +146,9 @@ impl TxnClient {
     /// Returns a clone with a different deadline, which its transactions and snapshots inherit.
     pub fn with_deadline(&self, deadline: Duration) -> TxnClient {
         TxnClient {
-            core: self.core.clone(),
             deadline,
-            isolation: self.isolation,
-            watches: self.watches.clone(),
             closer: self.closer.derive(),
+            ..self.clone()
         }
     }
 
@@ -158,6 +158,11 @@ impl TxnClient {
             isolation,
             ..self.with_deadline(self.deadline)
         }
+    }
+
+    /// Returns the isolation of its transactions.
+    pub fn isolation(&self) -> Isolation {
+        self.isolation
     }
 
     /// Loads up to `regions_max` regions of a range into the region cache and returns their number.
@@ -299,7 +304,9 @@ impl TxnClient {
     }
 
     fn call(&self) -> Call {
-        Call::begin(self.deadline, &self.core.router.jitter)
+        let mut call = Call::begin(self.deadline, &self.core.router.jitter);
+        call.is_urgent = self.is_urgent;
+        call
     }
 }
 
@@ -308,9 +315,16 @@ impl Core {
     fn require_ferrite(&self, feature: &str) -> Result<(), Error> {
         if self.router.pd.is_tikv() {
             let message = format!("only Ferrite supports {feature}");
-            return Err(Error::Refused { message });
+            return Err(Error::refused(ErrorCode::Unsupported, message));
         }
         Ok(())
+    }
+
+    fn check_validation_support(&self) -> Result<(), Error> {
+        self.require_ferrite(
+            "a serializable transaction that reads more than it locks: set the option serializable to false (`Isolation::Snapshot` \
+             in Rust) to accept snapshot isolation",
+        )
     }
 
     fn check_ttl_support(&self, ttl: Ttl) -> Result<(), Error> {
@@ -339,16 +353,13 @@ impl Source for TxnClient {
     }
 
     fn puts(&self, range: KeyRange, ts: Ts) -> Puts {
-        let put = move |exact: ExactEntry| {
-            let (expiry, entry) = (exact.expiry(), exact.entry);
-            Record {
-                value: entry.value,
-                value_ts: entry.commit_ts,
-                expiry,
-                ..Record::new(ChangeKind::Put, entry.key, ts)
-            }
+        let put = move |entry: Entry| Change {
+            value: entry.value,
+            value_ts: if entry.commit_ts.is_some() { entry.commit_ts } else { ts },
+            expires_at: entry.expires_at,
+            ..Change::new(ChangeKind::Put, entry.key, ts)
         };
-        let entries = self.snapshot(ts).scan_exact_entries(range, ScanOptions::default());
+        let entries = self.snapshot(ts).scan_entries(range, ScanOptions::default());
         entries.map_ok(put).boxed()
     }
 

@@ -16,21 +16,6 @@ pub enum LockWait {
     For(Duration),
 }
 
-/// What concurrent writers can do to the reads of a transaction; see
-/// [`TxnClient::with_isolation`](crate::TxnClient::with_isolation).
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
-pub enum Isolation {
-    /// The transaction reads one snapshot. Others may change what it has read before it commits, unless it writes or locks that.
-    #[default]
-    Snapshot,
-    /// The transaction behaves as if it ran at its commit timestamp. Its commit repeats its reads, including scans and absent
-    /// keys, with a deadline for each page. It fails with [`crate::Error::WriteConflict`] if a result has changed.
-    ///
-    /// A transaction that only reads needs no such check. Any other fails on TiKV.
-    Serializable,
-}
-
 /// Transaction settings. The default is optimistic, with 1PC and async commit enabled.
 #[derive(Clone, Debug)]
 pub struct TxnOptions {

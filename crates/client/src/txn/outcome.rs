@@ -30,7 +30,7 @@ use super::txn_status::{PrimaryStatus, TxnOutcome};
 use super::{Core, Snapshot, TxnClient};
 use crate::call::Call;
 use crate::retry::Cause;
-use crate::{AbortKind, CommitToken, Error};
+use crate::{CommitToken, Error, ErrorCode};
 
 /// The outcome of a transaction. It never changes, except that it becomes [`Outcome::TooOld`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -47,10 +47,11 @@ pub enum Outcome {
 /// Returns the error for a commit that `cause` has kept from being settled.
 pub(super) fn unsettled(cause: Error, token: CommitToken) -> Error {
     let last = match cause {
-        Error::Undetermined { last } => last,
+        Error::Undetermined { last, .. } => last,
         cause => Some(Box::new(cause)),
     };
-    Error::Undetermined { last }.with_token(token)
+    let token = Some(token);
+    Error::Undetermined { token, last }
 }
 
 impl TxnClient {
@@ -85,8 +86,8 @@ impl Core {
             });
         }
         if router.form.user(&token.primary).is_none() {
-            let message = "the commit token belongs to another keyspace: use a client of that keyspace".into();
-            return Err(Error::Refused { message });
+            let message = "the commit token belongs to another keyspace: use a client of that keyspace";
+            return Err(Error::invalid(message));
         }
         Ok(())
     }
@@ -111,7 +112,7 @@ impl Core {
                 "permission denied: transaction {start_ts} has not committed yet, and only a client with a write grant can make \
                  that final: repeat the call with such a certificate"
             );
-            return Err(Error::Refused { message });
+            return Err(Error::refused(ErrorCode::NoGrant, message));
         }
         runtime::reach("settled_as_rolled_back");
         self.roll_back_later(start_ts, all, call.left()).await;
@@ -158,8 +159,8 @@ impl Core {
         let snapshot = Snapshot::new(self.clone(), ts, call.left());
         match snapshot.batch_get_wire(call, keys).await {
             Ok(_) => Ok(true),
-            Err(error) => match error.abort_kind() {
-                Some(AbortKind::BelowSafePoint | AbortKind::BrokenHistory) => Ok(false),
+            Err(error) => match error.last_code() {
+                Some(ErrorCode::BelowSafePoint | ErrorCode::BrokenHistory) => Ok(false),
                 _ => Err(error),
             },
         }

@@ -13,8 +13,8 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use proto::kvrpcpb::KvPair;
 
-use super::Isolation;
 use super::turns::Subjects;
+use crate::Isolation;
 use crate::keys::{KeyForm, KeyRange};
 use crate::scan::{ScanOptions, after};
 
@@ -57,9 +57,10 @@ struct Notes {
     expiring: BTreeMap<Bytes, Ts>,
     /// The same for all other keys, once `expiring` is full.
     overflow_ts: Option<Ts>,
+    /// Under snapshot isolation, only the first few, which matter for turns.
     keys: BTreeSet<(Bytes, Seen)>,
     scans: Vec<Scan>,
-    /// The start and the first key of scans that are not in `scans`, as user keys.
+    /// The subject and the first key of scans that are not in `scans`, as user keys.
     heads: Vec<(Bytes, Bytes)>,
 }
 
@@ -113,20 +114,28 @@ impl Reads {
 
     /// Notes a read of a key that the transaction has not locked.
     pub fn on_key(&self, key: &Bytes, seen: Seen) {
-        if self.is_serializable {
-            self.notes.lock().keys.insert((key.clone(), seen));
+        let keys = &mut self.notes.lock().keys;
+        if self.is_serializable || keys.len() < Subjects::MAX {
+            keys.insert((key.clone(), seen));
         }
     }
 
-    /// Notes the first key of a scan from `start` that is not validated.
-    pub fn on_head(&self, start: Bytes, key: &[u8]) {
+    /// Returns the first keys that were read, and that the transaction also writes or locks.
+    pub fn updated(&self, is_written: impl Fn(&Bytes) -> bool) -> Vec<Bytes> {
+        let notes = self.notes.lock();
+        let keys = notes.keys.iter().map(|(key, _)| key).filter(|key| is_written(key));
+        keys.take(Subjects::MAX).cloned().collect()
+    }
+
+    /// Notes the first key of a scan that is not validated.
+    pub fn on_head(&self, subject: Bytes, key: &[u8]) {
         let heads = &mut self.notes.lock().heads;
         if heads.len() < Subjects::MAX {
-            heads.push((start, Bytes::copy_from_slice(key)));
+            heads.push((subject, Bytes::copy_from_slice(key)));
         }
     }
 
-    /// Returns the start of the first scans, each with the part in which two writers that have both scanned it conflict.
+    /// Returns the subjects of the first scans, each with the part in which two writers that have both scanned it conflict.
     pub fn scanned(&self, form: &KeyForm) -> Vec<(Bytes, KeyRange)> {
         let notes = self.notes.lock();
         let validated = notes
@@ -164,7 +173,11 @@ impl Reads {
     /// Returns the reads to validate. It leaves out the keys for which the prewrite detects every change since the snapshot.
     pub fn validation(&self, form: &KeyForm, read_ts: Ts, is_protected: impl Fn(&Bytes) -> bool) -> Validation {
         let notes = self.notes.lock();
-        let unprotected = notes.keys.iter().filter(|(key, _)| !is_protected(key)).cloned();
+        let unprotected = notes
+            .keys
+            .iter()
+            .filter(|(key, _)| self.is_serializable && !is_protected(key))
+            .cloned();
         let (large, keys): (Vec<_>, Vec<_>) = unprotected.partition(|(_, seen)| *seen == Seen::LargeValue);
         let scanned = notes
             .scans

@@ -158,8 +158,8 @@ impl Run {
     /// The run has ended. [`Error::Refused`] means that the previous attempt did not ask for a retry.
     pub async fn begin(&mut self) -> Result<Transaction, Error> {
         if !std::mem::take(&mut self.may_begin) {
-            let message = "the run has ended, or its previous attempt may still commit: start a new run".into();
-            return Err(Error::Refused { message });
+            let message = "the run has ended, or its previous attempt may still commit: start a new run";
+            return Err(Error::invalid(message));
         }
         if let Some(seat) = &self.seat {
             seat.before_attempt(self.call.left()).await;

@@ -101,9 +101,8 @@ impl Snapshot {
         if self.point.as_ref().is_none_or(|point| covers(&point.keys)) {
             return Ok(());
         }
-        let message =
-            "a stale snapshot reads only the keys that it was created for: create one for all keys that you read".into();
-        Err(Error::Refused { message })
+        let message = "a stale snapshot reads only the keys that it was created for: create one for all keys that you read";
+        Err(Error::invalid(message))
     }
 
     async fn check_ts(&self, call: &mut Call) -> Result<(), Error> {

@@ -17,14 +17,14 @@ use futures::TryFutureExt;
 use super::buffer::Buffer;
 use super::heartbeat::LockTtl;
 use super::locks::{Attempt, LockOptions, Locks, Values};
-use super::losses::{Losses, Write};
+use super::losses::Losses;
 use super::reads::{Reads, Seen, Validation};
 use super::start::{Begun, Start};
 use super::turns::Seat;
-use super::{Check, Core, Isolation, TxnOptions};
-use crate::Error;
+use super::{Check, Core, TxnOptions};
 use crate::call::Call;
 use crate::keys::{KeyForm, Pair};
+use crate::{Error, Isolation};
 
 /// A saved state of a transaction's writes; see [`Transaction::savepoint`].
 #[derive(Clone)]
@@ -33,21 +33,19 @@ pub struct Savepoint {
     losses: Losses,
 }
 
-/// A transaction, by default with snapshot [`Isolation`]. Reads see the data committed before its start timestamp, plus its own
+/// A transaction, which is serializable by default. Reads see the data committed before its start timestamp, plus its own
 /// writes. Dropping it without a commit rolls it back.
 ///
-/// An optimistic transaction detects write conflicts at commit. A pessimistic one locks keys as it writes them. To avoid
-/// lost updates, it must read those keys with [`Transaction::get_for_update`] or after locking them; both return the latest
-/// value.
+/// An optimistic transaction detects write conflicts at commit. A pessimistic one locks keys as it writes them. Under
+/// [`Isolation::Snapshot`], it loses updates unless it reads those keys with [`Transaction::get_for_update`] or after locking them.
 ///
 /// The commit fails with [`Error::WriteConflict`] after the expiry of a value that the transaction has locked, or has read and
 /// then written.
 ///
 /// # Lost writes
 ///
-/// The commit fails if a write or a lock timed out, failed, or was dropped before it completed. To continue instead, repeat that
-/// call, or roll back to an earlier savepoint. A rejection ([`Error::is_rejection`]) needs neither. After an error with
-/// [`crate::Hint::RetryTransaction`], the commit always fails.
+/// The commit fails if a write or a lock has failed, or was dropped before it completed. To continue without it, roll back to an
+/// earlier savepoint. After an error with [`crate::Hint::RetryTransaction`], the commit always fails.
 pub struct Transaction {
     core: Arc<Core>,
     start: Start,
@@ -121,7 +119,7 @@ impl Transaction {
     /// Sets `key` to `value`. A pessimistic transaction locks it now.
     pub fn put(&mut self, key: impl Into<Bytes>, value: impl Into<Bytes>) -> impl Future<Output = Result<(), Error>> {
         let (key, value) = (self.wire(key), value.into());
-        self.losses.on_start(Write::Put(key.clone(), value.clone()));
+        self.losses.on_start();
         async move {
             let locked = self.lock_to_write([key.clone()].into(), false).await;
             self.losses.on_outcome(locked).map(|()| self.buffer.put(key, value))
@@ -134,7 +132,7 @@ impl Transaction {
         pairs: impl IntoIterator<Item = (impl Into<Bytes>, impl Into<Bytes>)>,
     ) -> impl Future<Output = Result<(), Error>> {
         let pairs: Vec<Pair> = pairs.into_iter().map(|(key, value)| (self.wire(key), value.into())).collect();
-        self.losses.on_start(Write::BatchPut(pairs.clone()));
+        self.losses.on_start();
         async move {
             let to_lock = if self.options.pessimistic { &pairs[..] } else { &[] };
             let keys = to_lock.iter().map(|(key, _)| key.clone()).collect();
@@ -149,7 +147,7 @@ impl Transaction {
     /// transaction.
     pub fn insert(&mut self, key: impl Into<Bytes>, value: impl Into<Bytes>) -> impl Future<Output = Result<(), Error>> {
         let (key, value) = (self.wire(key), value.into());
-        self.losses.on_start(Write::Insert(key.clone(), value.clone()));
+        self.losses.on_start();
         async move {
             let inserted = self.run_insert(key, value).await;
             self.losses.on_outcome(inserted)
@@ -159,7 +157,7 @@ impl Transaction {
     /// Deletes `key` if it exists. A pessimistic transaction locks it now.
     pub fn delete(&mut self, key: impl Into<Bytes>) -> impl Future<Output = Result<(), Error>> {
         let key = self.wire(key);
-        self.losses.on_start(Write::Delete(key.clone()));
+        self.losses.on_start();
         async move {
             let locked = self.lock_to_write([key.clone()].into(), false).await;
             self.losses.on_outcome(locked).map(|()| self.buffer.delete(key))
@@ -170,7 +168,7 @@ impl Transaction {
     /// if another transaction wrote them.
     pub fn lock_keys(&mut self, keys: impl IntoIterator<Item = impl Into<Bytes>>) -> impl Future<Output = Result<(), Error>> {
         let keys: BTreeSet<Bytes> = keys.into_iter().map(|key| self.wire(key)).collect();
-        self.losses.on_start(Write::Lock(keys.clone()));
+        self.losses.on_start();
         async move {
             let locked = if self.options.pessimistic {
                 let locked = self.lock_to_write(keys.clone(), false).await;
@@ -198,7 +196,7 @@ impl Transaction {
         keys: impl IntoIterator<Item = impl Into<Bytes>>,
     ) -> impl Future<Output = Result<Vec<Pair>, Error>> {
         let keys: BTreeSet<Bytes> = keys.into_iter().map(|key| self.wire(key)).collect();
-        self.losses.on_start(Write::Lock(keys.clone()));
+        self.losses.on_start();
         async move {
             let pairs = self.lock_and_read(keys).await;
             self.losses.on_outcome(pairs)
@@ -235,7 +233,7 @@ impl Transaction {
     /// guard takes no lock, so it needs only a read grant and does not conflict with a write that leaves the check true. A
     /// rollback to a savepoint keeps it. TiKV has no guards.
     ///
-    /// If it does not hold, the commit fails with [`Error::Refused`] and [`AbortKind::GuardFailed`](crate::AbortKind::GuardFailed).
+    /// If it does not hold, the commit fails with [`Error::Refused`] and [`ErrorCode::GuardFailed`](crate::ErrorCode::GuardFailed).
     pub fn guard(&mut self, check: Check) {
         self.guards.push((self.wire(check.key), check.condition));
     }

@@ -3,9 +3,10 @@
 //! **Problem.** Of the optimistic transactions that overlap on a key, one commits. The winner starts its next transaction while the
 //! losers back off, so it wins again. A lock on the key does not help at the head of a queue, where each round has another key.
 //!
-//! **Rule.** A *subject* is a key that a transaction writes, or the start of a scan within whose result it writes. Transactions
-//! with a common subject conflict if they overlap, so they lose nothing by running one after the other. After a conflict, a run
-//! waits for its subject's *turn*. If that was taken, the subject is *hot*, and the client's next runs wait without a conflict.
+//! **Rule.** A *subject* is a key that a transaction writes, or the point from which it scans, if it writes within the result.
+//! Transactions with a common subject conflict if they overlap, so they lose nothing by running one after the other. After a
+//! conflict, a run waits for its subject's *turn*. If that was taken, the subject is *hot*, and the client's next runs wait without
+//! a conflict.
 //!
 //! Clients queue in the `store`. The runs of one client queue here, and share one place in the store's queue: when the client has
 //! the turn, it serves a *round* of those that were waiting. `seat` decides when a run waits, from what `heat` remembers.
@@ -29,7 +30,7 @@ use bytes::Bytes;
 use tokio::sync::oneshot;
 
 use self::heat::Heat;
-pub(super) use self::seat::{Seat, Subjects};
+pub(super) use self::seat::{Seat, Subjects, subject_of_scan};
 pub use self::store::TurnReply;
 use super::Core;
 use crate::call::Call;

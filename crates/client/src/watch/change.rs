@@ -1,8 +1,12 @@
 //! What a watch delivers.
 
+use std::time::SystemTime;
+
 use base::Ts;
 use bytes::Bytes;
 use proto::ferrite_raft::Cause;
+
+use super::Checkpoint;
 
 /// The kind of a [`Change`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -47,26 +51,46 @@ pub struct Change {
     /// The value before a put or a delete, if the watch asked for it. `None` if the key was absent. TiKV also reports
     /// an empty value as absent.
     pub old_value: Option<Bytes>,
-    /// All initial values have the timestamp of their snapshot. See also [`ChangeDetails::value_ts`].
+    /// All initial values have the timestamp of their snapshot.
     pub commit_ts: Ts,
     /// Identifies the transaction. Equals `commit_ts` for raw keys, ranges and snapshots.
     pub start_ts: Ts,
-    /// When the value expires, in seconds since the Unix epoch, rounded up. The expiry of a transactional key is reported as a
-    /// delete, within a minute. That of a raw key is not reported.
-    pub expires_at: Option<u64>,
-}
-
-/// More about a [`Change`]; see [`Watch::details`](super::Watch::details).
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct ChangeDetails {
-    /// When the value expires, in milliseconds since the Unix epoch.
-    pub expires_at_ms: Option<u64>,
+    /// When the value was committed, for [`Check::commit_ts`](crate::Check::commit_ts). It differs from `commit_ts` only in the
+    /// initial values of Ferrite's transactional keys.
+    pub value_ts: Ts,
+    /// The expiry of a transactional key is reported as a delete, within a minute. That of a raw key is not reported.
+    pub expires_at: Option<SystemTime>,
     /// True for the delete with which a store removes an expired value.
     pub is_expiry: bool,
-    /// When the value was committed, for [`Check::commit_ts`](crate::Check::commit_ts). It differs from [`Change::commit_ts`] only
-    /// in the initial values of Ferrite's transactional keys.
-    pub value_ts: Ts,
+}
+
+impl Change {
+    /// Creates a change without values.
+    pub fn new(kind: ChangeKind, key: Bytes, ts: Ts) -> Change {
+        Change {
+            kind,
+            key,
+            end_key: Bytes::new(),
+            value: Bytes::new(),
+            old_value: None,
+            commit_ts: ts,
+            start_ts: ts,
+            value_ts: ts,
+            expires_at: None,
+            is_expiry: false,
+        }
+    }
+
+    /// Returns [`Change::expires_at`] in milliseconds since the Unix epoch.
+    pub fn expires_at_ms(&self) -> Option<u64> {
+        base::expiry::Expiry::from(self.expires_at).ms()
+    }
+
+    /// Estimates the memory that the change occupies in a buffer.
+    pub(super) fn size(&self) -> usize {
+        let old_value = self.old_value.as_ref().map_or(0, Bytes::len);
+        2 * size_of::<Change>() + self.key.len() + self.end_key.len() + self.value.len() + old_value
+    }
 }
 
 /// Consecutive changes and the position after them.
@@ -75,9 +99,9 @@ pub struct ChangeBatch {
     /// Whole transactions, ordered by commit timestamp, start timestamp and key. A range follows the keys of its
     /// timestamp. Empty if the batch only reports progress.
     pub changes: Vec<Change>,
-    /// Every change up to this timestamp has been delivered. Pass it as [`WatchOptions::after`](super::WatchOptions::after) to
-    /// resume. It is zero in every batch of a snapshot but the last.
-    pub checkpoint: Ts,
+    /// Every change up to this position has been delivered. Pass it as [`WatchOptions::after`](super::WatchOptions::after) to
+    /// resume. Its timestamp is zero in every batch of a snapshot but the last.
+    pub checkpoint: Checkpoint,
     /// True if the changes are the initial values that [`WatchOptions::snapshot`](super::WatchOptions::snapshot) asked for.
     pub snapshot: bool,
 }

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Once, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use base::runtime::{self, Spawner};
@@ -24,12 +24,12 @@ use tonic::{Code, Status};
 use super::order::{Effect, Machine, SpanId, SpillJob, WatchId};
 use super::spill_file::SpillFile;
 use super::wire::{self, Ending};
-use super::{Break, RecordBatch, Source, WatchError, WatchOptions};
+use super::{Break, ChangeBatch, Source, WatchError, WatchOptions};
 use crate::cache::Region;
 use crate::error::is_rejection;
 use crate::keys::KeyRange;
 use crate::store::Store;
-use crate::{Error, Hint, net};
+use crate::{Error, ErrorCode, Hint, net};
 
 /// The interval of the state machine's timer.
 const TICK: Duration = Duration::from_millis(100);
@@ -133,7 +133,7 @@ impl Subscription {
     }
 
     /// Waits for the next batch, and returns it with the breaks that follow its changes. Keys are wire keys. It is cancel-safe.
-    pub async fn next(&self) -> Result<(RecordBatch, Vec<Break>), WatchError> {
+    pub async fn next(&self) -> Result<(ChangeBatch, Vec<Break>), WatchError> {
         let take = |state: &mut State| {
             let next = state.machine.take(MonoTime::now(), self.id)?;
             Some(next.map(|batch| (batch, state.machine.take_breaks(self.id))))
@@ -268,7 +268,7 @@ impl Hub {
                     return Ok(());
                 };
                 if !store.is_ferrite {
-                    check_tikv_serves(&*self.source, &range)?;
+                    check_tikv_serves(&*self.source, &range, state.machine.accepts_omissions(span))?;
                 }
                 let end = router.wire_of_boundary(region.end())?;
                 self.ensure_stream(state, region.store(), store);
@@ -335,8 +335,8 @@ impl Hub {
         outgoing: mpsc::UnboundedReceiver<ChangeDataRequest>,
     ) -> Result<std::convert::Infallible, Status> {
         let router = self.source.router();
-        let channel =
-            net::to_store(router.pd.dialer(), &store.address).map_err(|error| Status::unavailable(error.to_string()))?;
+        let channel = net::to_store(router.pd.dialer(), &store.address, Default::default())
+            .map_err(|error| Status::unavailable(error.to_string()))?;
         let mut client = ChangeDataClient::new(channel).max_decoding_message_size(usize::MAX);
         let mut request = tonic::Request::new(UnboundedReceiverStream::new(outgoing));
         // TiKV needs this to tell the registrations of one region apart. Without it, Ferrite reports a resolved timestamp once
@@ -453,30 +453,28 @@ fn ends_scan(message: &ChangeDataEvent) -> bool {
     })
 }
 
-/// Rejects a watch that TiKV does not serve, and warns about the changes that it omits from a wire range without notice.
-fn check_tikv_serves(source: &dyn Source, range: &KeyRange) -> Result<(), Error> {
-    static RAW_PREFIX: Once = Once::new();
-    static REWRITES: Once = Once::new();
+/// Rejects a watch of a wire range that TiKV does not serve, or from which it omits changes without notice.
+fn check_tikv_serves(source: &dyn Source, range: &KeyRange, accepts_omissions: bool) -> Result<(), Error> {
     if source.is_raw() {
-        let message = "only Ferrite stores support watches of raw keys".into();
-        return Err(Error::Refused { message });
+        let message = "only Ferrite stores support watches of raw keys";
+        return Err(Error::refused(ErrorCode::Unsupported, message));
     }
     let overlaps = |prefix: &'static str| {
         let keys = KeyRange::prefix(prefix);
         range.start < keys.end && (range.end.is_empty() || range.end > keys.start)
     };
-    // TiKV decodes a live write of such a key as a raw pair, whose last byte has flags. That usually fails and ends the
-    // registration, so the next scan sends the change.
-    if overlaps("r") {
-        RAW_PREFIX.call_once(|| {
-            tracing::warn!("TiKV's feed can omit a change of a key that starts with `r` if its value ends in a byte below 4");
-        });
-    }
-    // TiDB's tables start with `t`, or with `x` in a keyspace.
-    if overlaps("t") || overlaps("x") {
-        REWRITES.call_once(|| {
-            tracing::warn!("TiKV's feed omits the rows that TiDB rewrites for a DDL statement, and those of Lightning's imports");
-        });
-    }
-    Ok(())
+    let omitted = if accepts_omissions {
+        return Ok(());
+    } else if overlaps("r") {
+        // TiKV decodes a live write of such a key as a raw pair, whose last byte has flags. That usually fails and ends the
+        // registration, so the next scan sends the change.
+        "a change of a key that starts with `r`, if its value ends in a byte below 4"
+    } else if overlaps("t") || overlaps("x") {
+        // TiDB's tables start with `t`, or with `x` in a keyspace.
+        "the rows that TiDB rewrites for a DDL statement, and those of Lightning's imports"
+    } else {
+        return Ok(());
+    };
+    let message = format!("TiKV's feed can omit {omitted}: watch other keys, or set the option accept-omissions");
+    Err(Error::refused(ErrorCode::Unsupported, message))
 }

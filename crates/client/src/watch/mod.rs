@@ -5,10 +5,10 @@
 //! `spill_file` stores a backlog that exceeds the memory.
 
 mod change;
+mod checkpoint;
 mod closer;
 mod hub;
 mod order;
-mod record;
 mod snapshot;
 mod spill_file;
 mod wire;
@@ -24,12 +24,11 @@ use futures::future::BoxFuture;
 use futures::stream::{self, BoxStream};
 use futures::{Stream, StreamExt, TryStreamExt};
 
-pub use change::{Break, Change, ChangeBatch, ChangeDetails, ChangeKind};
+pub use change::{Break, Change, ChangeBatch, ChangeKind};
+pub use checkpoint::Checkpoint;
 pub(crate) use closer::Closer;
 pub(crate) use hub::HubSlot;
 use hub::Subscription;
-pub(crate) use record::Record;
-use record::RecordBatch;
 
 use crate::cache::Region;
 use crate::call::Call;
@@ -44,9 +43,9 @@ const BATCH_BYTES: usize = 1 << 20;
 /// Watch settings. The default delivers the changes from now on.
 #[derive(Clone, Debug)]
 pub struct WatchOptions {
-    /// Delivers the changes with a commit timestamp above this one, usually an earlier [`ChangeBatch::checkpoint`]. Default
-    /// none, which means now.
-    pub after: Option<Ts>,
+    /// Delivers the changes after an earlier [`ChangeBatch::checkpoint`], or after a timestamp. The checkpoint of another cluster
+    /// is rejected. Default none, which means now.
+    pub after: Option<Checkpoint>,
     /// First delivers the values at the start timestamp, as puts. Raw keys have no versions, so their snapshot is a scan
     /// without expiry times, and may include writes that follow as changes too. Default false.
     pub snapshot: bool,
@@ -65,6 +64,8 @@ pub struct WatchOptions {
     /// failing with [`WatchError::HistoryErased`]. Transactions before that deletion may then lack their keys in its range. A
     /// copy is correct again once it has applied the deletion. Default false.
     pub skip_erased: bool,
+    /// Watches those keys of a TiKV cluster whose changes it can omit, instead of failing; see [`Watch`]. Default false.
+    pub accept_omissions: bool,
     /// With API V2, watches all keyspaces. The range and the delivered keys then include the four-byte prefix. It cannot be
     /// combined with `snapshot`. Default false.
     pub all_keyspaces: bool,
@@ -82,6 +83,7 @@ impl Default for WatchOptions {
             buffer_bytes_max: 64 << 20,
             split_transactions: false,
             skip_erased: false,
+            accept_omissions: false,
             all_keyspaces: false,
             name: String::new(),
         }
@@ -147,17 +149,17 @@ impl WatchError {
 /// - Cancelling a call of `next` loses nothing.
 ///
 /// TiKV serves only transactional watches. It reports no range deletions or ingestions, and omits the rows that TiDB rewrites for
-/// a DDL statement. It can also omit a change of a key that starts with `r`.
+/// a DDL statement. It can also omit a change of a key that starts with `r`. A watch of such keys needs
+/// [`WatchOptions::accept_omissions`].
 pub struct Watch {
     /// `None` after an error.
     batches: Option<BoxStream<'static, Result<Delivery, WatchError>>>,
-    checkpoint: Ts,
-    details: Vec<ChangeDetails>,
+    checkpoint: Checkpoint,
     breaks: Vec<Break>,
 }
 
 /// A batch, and the breaks that follow its changes.
-type Delivery = (RecordBatch, Vec<Break>);
+type Delivery = (ChangeBatch, Vec<Break>);
 
 /// The client that a watch belongs to.
 pub(crate) trait Source: Send + Sync {
@@ -171,17 +173,12 @@ pub(crate) trait Source: Send + Sync {
     fn resolve_old_locks<'a>(&'a self, region: &'a Region) -> BoxFuture<'a, Result<(), Error>>;
 }
 
-pub(crate) type Puts = BoxStream<'static, Result<Record, Error>>;
+pub(crate) type Puts = BoxStream<'static, Result<Change, Error>>;
 
 impl Watch {
     /// Returns the checkpoint of the last batch. Before the first, it is the start timestamp, or zero if a snapshot comes first.
-    pub fn checkpoint(&self) -> Ts {
+    pub fn checkpoint(&self) -> Checkpoint {
         self.checkpoint
-    }
-
-    /// Returns the details of the last batch: one for each of its changes, in the same order.
-    pub fn details(&self) -> &[ChangeDetails] {
-        &self.details
     }
 
     /// For Ferrite's own tools, after `watch_as`: returns the breaks that follow the changes of the last batch, in order. Handle
@@ -201,7 +198,19 @@ impl Watch {
         let (router, closed) = (source.router(), source.closer().closed());
         let wire_range = wire_range(&router.form, range.clone(), &options)?;
         let now = router.pd.timestamp_within(&mut Call::begin(deadline, &router.jitter)).await?;
-        let start = options.after.unwrap_or(now);
+        let (
+            cluster_id,
+            Checkpoint {
+                ts: start,
+                cluster_id: origin,
+            },
+        ) = (router.pd.cluster_id(), options.after.unwrap_or(now.into()));
+        if origin != 0 && origin != cluster_id {
+            let message = format!(
+                "checkpoint {start}@{origin} belongs to another cluster than this one, {cluster_id}: start again with a snapshot"
+            );
+            return Err(WatchError::Invalid { message });
+        }
         if start > now {
             let message = format!("checkpoint {start} is after the current timestamp {now}: check that it is from this cluster");
             return Err(WatchError::Invalid { message });
@@ -229,9 +238,11 @@ impl Watch {
         });
         let snapshot = snapshot.map(|batches| batches.map_ok(|batch| (batch, Vec::<Break>::new())));
         Ok(Watch {
-            checkpoint: if snapshot.is_some() { Ts(0) } else { start },
+            checkpoint: Checkpoint {
+                ts: if snapshot.is_some() { Ts(0) } else { start },
+                cluster_id,
+            },
             batches: Some(stream::iter(snapshot).flatten().chain(changes).take_until(closed).boxed()),
-            details: Vec::new(),
             breaks: Vec::new(),
         })
     }
@@ -245,15 +256,13 @@ impl Stream for Watch {
             return Poll::Ready(None);
         };
         Poll::Ready(match ready!(batches.poll_next_unpin(context)) {
-            Some(Ok((batch, breaks))) => {
-                self.checkpoint = batch.checkpoint;
-                let (batch, details) = batch.into_public();
-                (self.details, self.breaks) = (details, breaks);
+            Some(Ok((mut batch, breaks))) => {
+                (self.checkpoint.ts, self.breaks) = (batch.checkpoint.ts, breaks);
+                batch.checkpoint = self.checkpoint;
                 Some(Ok(batch))
             }
             end => {
                 self.batches = None;
-                self.details.clear();
                 self.breaks.clear();
                 end.and_then(Result::err).map(Err)
             }

@@ -7,15 +7,15 @@ use base::{Ts, runtime};
 use futures::StreamExt;
 use futures::stream::{self, BoxStream};
 
-use super::{BATCH_BYTES, Puts, Record, RecordBatch, Source, WatchError};
+use super::{BATCH_BYTES, Change, ChangeBatch, Puts, Source, WatchError};
 use crate::route::Router;
-use crate::{AbortKind, Error, Hint, KeyRange};
+use crate::{Error, ErrorCode, Hint, KeyRange};
 
 /// The pause before a failed page is read again.
 const BACKOFF: Duration = Duration::from_millis(100);
 
 /// Streams the pairs of a range at `ts` as batches of puts. There is at least one batch, and only the last has a checkpoint.
-pub(super) fn batches(source: &Arc<dyn Source>, range: KeyRange, ts: Ts) -> BoxStream<'static, Result<RecordBatch, WatchError>> {
+pub(super) fn batches(source: &Arc<dyn Source>, range: KeyRange, ts: Ts) -> BoxStream<'static, Result<ChangeBatch, WatchError>> {
     let pairs = source.puts(range, ts);
     let read = move |(source, pairs): (Arc<dyn Source>, Option<Puts>)| async move {
         let Some(mut pairs) = pairs else { return Ok(None) };
@@ -23,9 +23,9 @@ pub(super) fn batches(source: &Arc<dyn Source>, range: KeyRange, ts: Ts) -> BoxS
             Ok(read) => read,
             Err(error) => return Err(explain(&*source, ts, error).await),
         };
-        let batch = RecordBatch {
+        let batch = ChangeBatch {
             changes,
-            checkpoint: if is_last { ts } else { Ts(0) },
+            checkpoint: if is_last { ts } else { Ts(0) }.into(),
             snapshot: true,
         };
         Ok(Some((batch, (source, (!is_last).then_some(pairs)))))
@@ -34,7 +34,7 @@ pub(super) fn batches(source: &Arc<dyn Source>, range: KeyRange, ts: Ts) -> BoxS
 }
 
 /// Reads the changes of one batch, and returns whether the scan has ended.
-async fn read_batch(pairs: &mut Puts) -> Result<(Vec<Record>, bool), Error> {
+async fn read_batch(pairs: &mut Puts) -> Result<(Vec<Change>, bool), Error> {
     let (mut changes, mut bytes) = (Vec::new(), 0);
     while bytes < BATCH_BYTES {
         match pairs.next().await {
@@ -56,7 +56,7 @@ async fn read_batch(pairs: &mut Puts) -> Result<(Vec<Record>, bool), Error> {
 /// Reports a failed read as a checkpoint that is too old, if GC or a break in history has passed it.
 async fn explain(source: &dyn Source, checkpoint: Ts, error: Error) -> WatchError {
     let Router { pd, form, .. } = source.router();
-    let oldest = if error.abort_kind() == Some(AbortKind::BrokenHistory) {
+    let oldest = if error.last_code() == Some(ErrorCode::BrokenHistory) {
         tracing::warn!(%error, "a watch cannot read its snapshot");
         pd.timestamp().await
     } else {

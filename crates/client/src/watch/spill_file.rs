@@ -109,20 +109,20 @@ mod tests {
     use base::Ts;
 
     use super::*;
-    use crate::watch::{ChangeKind, Record};
+    use crate::watch::{Change, ChangeKind};
 
     fn chunk(id: u64) -> Chunk {
-        let put = Record {
+        let put = Change {
             value: "secret".repeat(3000).into(),
             old_value: Some(Bytes::new()),
             start_ts: Ts(4),
-            expiry: base::expiry::Expiry::from_ms(9),
+            expires_at: base::expiry::Expiry::from_ms(9).time(),
             is_expiry: true,
-            ..Record::new(ChangeKind::Put, "a".into(), Ts(5))
+            ..Change::new(ChangeKind::Put, "a".into(), Ts(5))
         };
         Chunk {
             id: ChunkId(id),
-            changes: vec![put, Record::new(ChangeKind::Delete, "b".into(), Ts(6))],
+            changes: vec![put, Change::new(ChangeKind::Delete, "b".into(), Ts(6))],
         }
     }
 

@@ -10,7 +10,7 @@ use proto::cdcpb::{self, ChangeDataRequest};
 use proto::{errorpb, kvrpcpb};
 
 use super::order::{Outcome, Request, Row, SpanId};
-use super::{Break, ChangeKind, Record, Source, WatchError};
+use super::{Break, Change, ChangeKind, Source, WatchError};
 use crate::Error;
 use crate::cache::Region;
 
@@ -98,14 +98,14 @@ pub(super) fn rows(rows: &[cdcpb::event::Row]) -> Result<Vec<Row>, String> {
 }
 
 /// Encodes a change as the row that [`change`] decodes.
-pub(super) fn committed(change: &Record) -> cdcpb::event::Row {
+pub(super) fn committed(change: &Change) -> cdcpb::event::Row {
     let op_type = match change.kind {
         ChangeKind::Put => OpType::Put,
         ChangeKind::Delete => OpType::Delete,
         ChangeKind::DeleteRange => OpType::DeleteRange,
         ChangeKind::Ingest => OpType::Ingest,
     };
-    let (expire_ts_unix_secs, expire_ts_unix_ms) = change.expiry.to_wire();
+    let (expire_ts_unix_secs, expire_ts_unix_ms) = Expiry::from(change.expires_at).to_wire();
     cdcpb::event::Row {
         r#type: LogType::Committed.into(),
         op_type: op_type.into(),
@@ -172,7 +172,7 @@ pub(super) fn ending(address: &str, expected_cluster: u64, error: cdcpb::Error) 
             }
             _ => format!("cannot register the watch: {}", error.message),
         };
-        return Ending::Fatal(Error::Refused { message }.into());
+        return Ending::Fatal(Error::from_store(&message).into());
     }
     Ending::Retry(errorpb::Error {
         message: error.message,
@@ -196,7 +196,7 @@ fn envelope(source: &dyn Source, request: request::Request) -> ChangeDataRequest
     }
 }
 
-pub(super) fn change(row: &cdcpb::event::Row) -> Result<Record, String> {
+pub(super) fn change(row: &cdcpb::event::Row) -> Result<Change, String> {
     let kind = match row.op_type() {
         OpType::Put => ChangeKind::Put,
         OpType::Delete => ChangeKind::Delete,
@@ -206,7 +206,7 @@ pub(super) fn change(row: &cdcpb::event::Row) -> Result<Record, String> {
             return Err(format!("a change feed sent a change of unknown kind {}", row.op_type));
         }
     };
-    Ok(Record {
+    Ok(Change {
         kind,
         key: copy(&row.key),
         end_key: copy(&row.end_key),
@@ -214,9 +214,9 @@ pub(super) fn change(row: &cdcpb::event::Row) -> Result<Record, String> {
         old_value: (row.has_old_value || !row.old_value.is_empty()).then(|| copy(&row.old_value)),
         commit_ts: Ts(row.commit_ts),
         start_ts: Ts(if kind.is_range() { row.commit_ts } else { row.start_ts }),
-        expiry: Expiry::from_wire(row.expire_ts_unix_secs, row.expire_ts_unix_ms),
+        expires_at: Expiry::from_wire(row.expire_ts_unix_secs, row.expire_ts_unix_ms).time(),
         is_expiry: row.is_expiry,
-        value_ts: Ts(0),
+        value_ts: Ts(row.commit_ts),
     })
 }
 

@@ -408,6 +408,10 @@ async fn hung_store_fails_at_the_deadline() {
 #[tokio::test(crate = "crate::virtual_time")]
 async fn stores_stay_cached_while_pd_is_down() {
     for options in setups() {
+        let options = ClientOptions {
+            retry_undetermined: true,
+            ..options
+        };
         let (fake, client) = filled(options.clone()).await;
         fake.pd_follows.store(true, Ordering::SeqCst);
         // A batch stream of the fake never recovers from hanging.
@@ -426,6 +430,10 @@ async fn stores_stay_cached_while_pd_is_down() {
 #[tokio::test(crate = "crate::virtual_time")]
 async fn requests_move_from_a_hung_store_to_the_new_leader() {
     for options in setups() {
+        let options = ClientOptions {
+            retry_undetermined: true,
+            ..options
+        };
         let (fake, client) = start(options).await;
         client.put("k", "v").await.expect("put");
         fake.hung_store.store(1, Ordering::SeqCst);
@@ -480,7 +488,11 @@ async fn expired_request_is_not_sent() {
 #[tokio::test(crate = "crate::virtual_time")]
 async fn interrupted_write_is_retried_or_undetermined() {
     for options in setups() {
-        let (fake, client) = start(options.clone()).await;
+        let (fake, client) = start(ClientOptions {
+            retry_undetermined: true,
+            ..options.clone()
+        })
+        .await;
         client.put("warm", "up").await.expect("put");
         fake.writes.store(0, Ordering::SeqCst);
 
@@ -496,11 +508,7 @@ async fn interrupted_write_is_retried_or_undetermined() {
         assert_eq!(swapped.hint(), Hint::Undetermined, "{swapped:?}");
         assert_eq!(fake.writes.load(Ordering::SeqCst), 3, "a swap is not repeated");
 
-        let careful = ClientOptions {
-            retry_undetermined: false,
-            ..options
-        };
-        let client = RawClient::connect(&[fake.endpoint()], careful).await.expect("connect");
+        let client = RawClient::connect(&[fake.endpoint()], options).await.expect("connect");
         fake.break_after_write.store(1, Ordering::SeqCst);
         let put = client.put("k", "x").await.expect_err("broken");
         assert_eq!(put.hint(), Hint::Undetermined, "{put:?}");
@@ -513,16 +521,12 @@ async fn interrupted_write_is_retried_or_undetermined() {
 #[tokio::test(crate = "crate::virtual_time")]
 async fn stale_command_from_tikv_is_undetermined() {
     for options in setups() {
-        let careful = ClientOptions {
-            retry_undetermined: false,
-            ..options
-        };
         for (is_tikv, writes) in [(true, 2), (false, 4)] {
-            let fake = Fake::start(careful.api != Api::V1).await;
+            let fake = Fake::start(options.api != Api::V1).await;
             if is_tikv {
                 fake.become_tikv();
             }
-            let client = RawClient::connect(&[fake.endpoint()], careful.clone())
+            let client = RawClient::connect(&[fake.endpoint()], options.clone())
                 .await
                 .expect("connect");
             fake.stale_after_write.store(true, Ordering::SeqCst);
@@ -563,7 +567,7 @@ async fn rejections_are_not_retried() {
         let (fake, client) = start(options).await;
         let error = client.put("refused", "v").await.expect_err("rejected");
         assert!(
-            matches!(&error, Error::Refused { message } if message == "key refused"),
+            matches!(&error, Error::Refused { message, .. } if message == "key refused"),
             "{error:?}"
         );
         assert_eq!(error.hint(), Hint::Refused);

@@ -60,7 +60,8 @@ async fn start_as(is_tikv: bool, options: ClientOptions) -> (Arc<Fake>, TxnClien
         fake.split(&wire(&options, key), store);
     }
     let client = TxnClient::connect(&[fake.endpoint()], options).await.expect("connect");
-    (fake, client)
+    // These tests are of TiKV's protocol, which a validation adds to.
+    (fake, client.with_isolation(client::Isolation::Snapshot))
 }
 
 async fn start_v1() -> (Arc<Fake>, TxnClient) {
@@ -366,7 +367,9 @@ async fn inserts_need_the_key_to_be_absent() {
     }
     let mut txn = client.begin(TxnOptions::default());
     txn.insert("h", "1").await.expect("insert");
+    let savepoint = txn.savepoint();
     assert!(txn.insert("h", "2").await.is_err(), "twice");
+    txn.rollback_to(&savepoint);
     txn.insert("b", "1").await.expect("insert");
     txn.delete("b").await.expect("delete");
     txn.commit().await.expect("commit");

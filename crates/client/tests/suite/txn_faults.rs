@@ -22,7 +22,7 @@ async fn invalid_write_is_not_retried() {
     let changes = vec![("refused".into(), Some("v".into()))];
     let error = client.write(changes, TxnOptions::default()).await.expect_err("rejected");
     assert!(
-        matches!(&error, Error::Refused { message } if message == "key refused"),
+        matches!(&error, Error::Refused { message, .. } if message == "key refused"),
         "{error:?}"
     );
     assert_eq!(error.hint(), Hint::Refused);

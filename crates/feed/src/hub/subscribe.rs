@@ -8,6 +8,7 @@ use engine::kv::claims::{self, Closure};
 use engine::kv::{self, FeedState, RegionSnapshot, RegionView, region_range};
 use engine::{Snapshot, staging};
 use proto::cdcpb::event::{Event as Payload, Row};
+use proto::ferrite_raft::Cause;
 use tracing::{debug, warn};
 
 use super::{
@@ -231,7 +232,11 @@ impl Hub {
         if let Some(error) = endings.find_map(|event| breaks::ending(event, subscribed, dialect, true)) {
             return Err(error);
         }
-        if checkpoint < oldest {
+        // GC has removed nothing while its safe point precedes the cluster.
+        let is_whole = events
+            .iter()
+            .any(|event| event.cause() == Cause::Creation && Ts(event.ts) > oldest);
+        if checkpoint < oldest && !is_whole {
             return Err(Error::CheckpointTooOld { checkpoint, oldest });
         }
         let (format, mut found) = (&self.parts.raw_format, Vec::new());

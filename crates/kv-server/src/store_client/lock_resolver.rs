@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use base::{KeyRange, Ts};
-use client::{AbortKind, Api, ClientOptions, Error, Keyspace, TlsOptions, TxnClient};
+use client::{Api, ClientOptions, Error, ErrorCode, Keyspace, TlsOptions, TxnClient};
 use proto::kvrpcpb::LockInfo;
 use storage::ApiVersion;
 use tokio::sync::OnceCell;
@@ -39,7 +39,7 @@ impl LockResolver {
     pub(crate) async fn outcome(&self, lock: &LockInfo, may_abort: bool) -> Result<Option<Ts>, Error> {
         match self.client_for(&lock.key).await?.txn_outcome(lock, may_abort).await {
             Err(error @ (Error::Aborted { .. } | Error::Refused { .. }))
-                if error.abort_kind() != Some(AbortKind::StoreFailure) =>
+                if error.last_code() != Some(ErrorCode::StoreFailure) =>
             {
                 Ok(None)
             }

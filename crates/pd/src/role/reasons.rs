@@ -56,7 +56,9 @@ impl Roles {
 impl Entry {
     fn reason(&self) -> Reason {
         let (kind, action) = match (self.role, self.extent) {
-            (Role::Standby, _) if injected_bugs::on(Bug::PromoteAdvised) => (ReasonKind::Standby, "Run `ferrite ctl promote`."),
+            (Role::Standby, _) if injected_bugs::on(Bug::PromoteAdvised) => {
+                (ReasonKind::Standby, "Run `ferrite ctl standby promote`.")
+            }
             (Role::Standby, _) if self.is_switching => {
                 (ReasonKind::Standby, "It accepts writes once the switchover has finished.")
             }

@@ -38,7 +38,7 @@ impl World {
             return Ok(());
         }
         for guard in &cluster.past.former_holders {
-            let checked = match cluster.clients(LOCK).0.apply(vec![guard.clone()], Vec::new()).await? {
+            let checked = match cluster.clients(LOCK).0.try_apply(vec![guard.clone()], Vec::new()).await? {
                 Applied::Committed { .. } => Err(anyhow!("a client has released the lock, but its guard holds again")),
                 Applied::CheckFailed { .. } => Ok(()),
             };

@@ -152,14 +152,14 @@ impl World {
         if is_due
             && outcome
                 .as_ref()
-                .is_err_and(|error| error.abort_kind().is_none() && !is_closed(error))
+                .is_err_and(|error| error.last_code().is_none() && !is_closed(error))
         {
             outcome = self.ask(on, query, ts, PATIENTLY).await;
         }
         let found = match outcome {
             Ok(found) => found,
             Err(error) => {
-                let is_too_old = match error.abort_kind() {
+                let is_too_old = match error.last_code() {
                     Some(ErrorCode::BrokenHistory) => guarantee.is_some() || !cluster.past.is_unbroken_since(query.keys, ts),
                     Some(ErrorCode::BelowSafePoint) => ts <= cluster.past.collected,
                     _ => false,
@@ -366,6 +366,6 @@ pub fn is_closed(error: &client::Error) -> bool {
         client::Error::DeadlineExceeded { last: Some(last), .. } => {
             matches!(&**last, client::Error::Region { message, .. } if message.contains("closed for a flashback"))
         }
-        _ => matches!(error.abort_kind(), Some(ErrorCode::Fenced | ErrorCode::Closed)),
+        _ => matches!(error.last_code(), Some(ErrorCode::Fenced | ErrorCode::Closed)),
     }
 }

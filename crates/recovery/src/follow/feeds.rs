@@ -97,7 +97,7 @@ impl Feeds {
 
 fn watch_options(after: Option<Ts>, all_keyspaces: bool) -> WatchOptions {
     WatchOptions {
-        after,
+        after: after.map(Into::into),
         progress_interval: PROGRESS_INTERVAL,
         split_transactions: true,
         // The log records a gap before each range deletion.
@@ -171,8 +171,8 @@ fn journaled(route: &Route, response: RawFeedResponse) -> Result<Vec<JournaledRa
 }
 
 /// Converts a put or a delete.
-pub(super) fn stored_change(api: ApiVersion, family: Family, change: client::Change, details: client::ChangeDetails) -> Change {
-    let (user, expiry) = (change.value, change.expires_at.unwrap_or(0));
+pub(super) fn stored_change(api: ApiVersion, family: Family, change: client::Change) -> Change {
+    let (user, expiry) = (change.value, Expiry::from(change.expires_at).seconds());
     let value = (change.kind == ChangeKind::Put).then(|| match family {
         Family::Txn => user,
         _ => api::encode_value(api, api::Value { user, expiry }),
@@ -186,7 +186,7 @@ pub(super) fn stored_change(api: ApiVersion, family: Family, change: client::Cha
         value,
         start_ts: change.start_ts,
         commit_ts: change.commit_ts,
-        expires_at: Expiry::from_ms(details.expires_at_ms.filter(|_| family == Family::Txn).unwrap_or(0)),
+        expires_at: change.expires_at.filter(|_| family == Family::Txn).into(),
     }
 }
 

@@ -13,7 +13,7 @@ use backup::log::changes::Change;
 use backup::log::name::{self, SegmentKind, SegmentName};
 use backup::{Coverage, Error, Result, invariants};
 use base::{Ts, runtime};
-use client::{ChangeBatch, ChangeDetails, ChangeKind, Watch, WatchError};
+use client::{ChangeBatch, ChangeKind, Watch, WatchError};
 use futures::StreamExt;
 use proto::ferrite_backup::{Family, LogSegment, Span};
 use proto::keyspacepb::KeyspaceMeta;
@@ -128,7 +128,7 @@ impl<'a> Recorder<'a> {
         let bridge = (!lost.is_empty()).then_some(Bridge { lost, until: now });
         let watched_after = bridge.as_ref().map(|bridge| bridge.until).or(after);
         let watch = session.follower.feeds.watch(&track.span, watched_after).await?;
-        let checkpoint = after.unwrap_or(watch.checkpoint());
+        let checkpoint = after.unwrap_or(watch.checkpoint().ts);
         position.set(Position {
             written: checkpoint,
             confirmed,
@@ -275,10 +275,10 @@ impl<'a> Recorder<'a> {
     }
 
     async fn on_batch(&mut self, batch: ChangeBatch) -> Result<()> {
-        let (details, breaks) = (self.watch().details().to_vec(), self.watch().breaks().to_vec());
-        self.on_changes(batch.changes, details).await?;
+        let breaks = self.watch().breaks().to_vec();
+        self.on_changes(batch.changes).await?;
         breaks.iter().for_each(|found| self.on_break(found));
-        self.on_checkpoint(batch.checkpoint).await
+        self.on_checkpoint(batch.checkpoint.ts).await
     }
 
     async fn on_checkpoint(&mut self, checkpoint: Ts) -> Result<()> {
@@ -297,11 +297,11 @@ impl<'a> Recorder<'a> {
         Ok(())
     }
 
-    async fn on_changes(&mut self, changes: Vec<client::Change>, details: Vec<ChangeDetails>) -> Result<()> {
+    async fn on_changes(&mut self, changes: Vec<client::Change>) -> Result<()> {
         let (api, track) = (self.session.follower.cluster.api, self.track);
         let changed = |change: &client::Change| feeds::changed_span(api, &track.span, [&change.key, &change.end_key]);
         let mut ingested = Vec::new();
-        for (change, details) in changes.into_iter().zip(details) {
+        for change in changes {
             let ts = change.commit_ts;
             self.latest_ts = self.latest_ts.max(ts);
             match change.kind {
@@ -309,7 +309,7 @@ impl<'a> Recorder<'a> {
                     if let Some(coordinator) = &mut self.coordinator {
                         coordinator.on_change(&change);
                     }
-                    let change = feeds::stored_change(api, track.span.family(), change, details);
+                    let change = feeds::stored_change(api, track.span.family(), change);
                     self.buffer_bytes += change.memory_bytes();
                     self.buffer.push(change);
                 }

@@ -400,7 +400,7 @@ impl Session<'_> {
         // This proves that the source has a feed. Its first batch also proves that no earlier raw write is still in flight.
         let options = watch_options(None, Duration::ZERO);
         let mut probe = watch(from, range, options).await.context("watch the source")?;
-        let start = probe.checkpoint();
+        let start = probe.checkpoint().ts;
         probe.next().await.transpose().context("watch the source")?;
         self.update(|state| {
             state.applied_ts = start.0;

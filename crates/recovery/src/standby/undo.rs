@@ -92,7 +92,7 @@ fn keys_of(changes: &[Change]) -> Vec<Bytes> {
 }
 
 async fn read(client: &TxnClient, keys: &[Bytes], ts: Ts) -> Result<BTreeMap<Bytes, Record>> {
-    let entries = client.snapshot(ts).batch_get_exact_entries(keys.to_vec()).await?;
+    let entries = client.snapshot(ts).batch_get_entries(keys.to_vec()).await?;
     let records = entries.into_iter().map(Record::from);
     Ok(records.map(|record| (record.key.clone(), record)).collect())
 }

@@ -2,7 +2,7 @@
 
 use backup::span;
 use bytes::Bytes;
-use client::KeyRange;
+use client::{ErrorCode, KeyRange};
 use futures::TryStreamExt;
 use proto::ferrite_backup::{Family, Span};
 
@@ -68,6 +68,21 @@ pub(crate) async fn check_raw_families(from: &Dataset, range: &KeyRange) -> Resu
         Ok(true) => Err(Error::OtherRawFamilies),
         Err(error) if !error.is_denied() => Err(error),
         Ok(false) | Err(_) => Ok(()),
+    }
+}
+
+/// Returns true if `range` has keys of the dataset's kind. A store that cannot hold that kind has none.
+pub async fn has_keys(dataset: &Dataset, range: &KeyRange) -> Result<bool> {
+    let first = Source::new(dataset, Some(TtlPolicy::Drop))
+        .await?
+        .scan(range.clone())
+        .try_next()
+        .await;
+    match first {
+        Ok(None) => check_raw_families(dataset, range).await.map(|()| false),
+        Ok(Some(_)) => Ok(true),
+        Err(error) if error.code() == ErrorCode::NoTransactions => Ok(false),
+        Err(error) => Err(error.into()),
     }
 }
 

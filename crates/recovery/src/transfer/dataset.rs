@@ -48,6 +48,9 @@ impl Dataset {
         let options = ClientOptions {
             api: api.clone().unwrap_or(Api::V1),
             batch_commands: true,
+            // A copy is the only writer of its keys.
+            isolation: client::Isolation::Snapshot,
+            retry_undetermined: true,
             ..site.options.clone()
         };
         let txn = |client: TxnClient| (client.pd().clone(), Client::Txn(client));

@@ -7,7 +7,7 @@ use std::time::Duration;
 use backup::Coverage;
 use base::log::chain;
 use bytes::Bytes;
-use client::{AbortKind, WatchError};
+use client::{ErrorCode, WatchError};
 use pd::role::Primary;
 use tonic::Code;
 
@@ -93,7 +93,7 @@ pub enum Error {
     NoRawTtl,
     #[error("key {key} has a TTL, which TiKV cannot store on a transactional key: select other keys, or a Ferrite target")]
     NoTxnTtl { key: String },
-    #[error("the source has no data in this range: check --txn, --from-keyspace and the key range, or pass --allow-empty")]
+    #[error("the source has no data in this range: check --txn, --raw, --from-keyspace and the key range, or pass --allow-empty")]
     EmptySource,
     #[error("the source has raw keys in the column families `lock` or `write`, which only a backup copies")]
     OtherRawFamilies,
@@ -256,7 +256,7 @@ impl Error {
     /// Explains a failure to connect to the source. One that is too old has been reached.
     pub fn unreachable_source(error: impl Into<backup::Error>) -> Error {
         match error.into() {
-            backup::Error::Client(error) if error.code() == AbortKind::LevelTooLow => Error::Step {
+            backup::Error::Client(error) if error.code() == ErrorCode::LevelTooLow => Error::Step {
                 context: "cannot use the source",
                 source: Box::new(error.into()),
             },
@@ -274,7 +274,7 @@ impl Error {
 
     /// Returns true if a break in history has made the snapshot of a read unreadable.
     pub(crate) fn is_snapshot_broken(&self) -> bool {
-        matches!(self.root(), Error::Client(error) if error.abort_kind() == Some(AbortKind::BrokenHistory))
+        matches!(self.root(), Error::Client(error) if error.last_code() == Some(ErrorCode::BrokenHistory))
     }
 
     /// Returns true if a standby's feed cannot continue from its position.
@@ -321,7 +321,7 @@ mod tests {
         let error = Error::Batch {
             bytes: 1,
             key: "secret".into(),
-            source: Box::new(client::Error::Refused { message }.into()),
+            source: Box::new(client::Error::from_store(&message).into()),
         };
         assert_eq!(error.without_keys(), "store rejected the request: disk is full");
         assert_eq!(Error::NotEmpty { key: "secret".into() }.without_keys(), SEE_OUTPUT);

@@ -28,6 +28,8 @@ pub struct MigrateOptions {
     pub ttl: Option<TtlPolicy>,
     /// The file that records progress. It is deleted at the end.
     pub checkpoint: PathBuf,
+    /// Leaves the deletion of that file to the caller, which has more to migrate.
+    pub keeps_checkpoint: bool,
     /// Copy into a range that is not empty.
     pub overwrite: bool,
     /// Succeed even if the source has no data in the range.
@@ -109,6 +111,17 @@ impl Migration<'_> {
         }
     }
 
+    /// Fails if [`Migration::run`] would not start. It writes nothing.
+    pub async fn check(&self) -> Result<()> {
+        check_pair(self.from, self.to, &self.options.range).await?;
+        if self.options.checkpoint.exists() {
+            return Ok(());
+        }
+        self.start_or_resume(&Source::new(self.from, self.options.ttl).await?)
+            .await
+            .map(drop)
+    }
+
     /// Fails if the target would expose keys that the source protects. Only an admin of the source learns how it protects them.
     async fn check_protection(&self) -> Result<()> {
         let Migration { from, to, options, .. } = *self;
@@ -187,7 +200,7 @@ impl Migration<'_> {
             None => source.release("migrate").await,
         }
         let (totals, comparison) = outcome?;
-        if has_checkpoint {
+        if has_checkpoint && !options.keeps_checkpoint {
             std::fs::remove_file(&options.checkpoint).map_err(|source| Error::CheckpointFile {
                 action: "delete",
                 path,

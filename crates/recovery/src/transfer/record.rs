@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use base::expiry::Expiry;
 use bytes::Bytes;
-use client::ExactEntry;
+use client::Entry;
 
 pub(crate) const CHUNK_BYTES_MAX: usize = 4 << 20;
 pub(crate) const CHUNK_RECORDS_MAX: usize = 16 << 10;
@@ -15,17 +15,17 @@ pub struct Record {
     pub value: Bytes,
     /// The remaining time to live, which is never zero.
     pub ttl: Option<Duration>,
-    /// The expiry of a transactional key that comes from a cluster. A copy gets this one instead of `ttl`.
+    /// The expiry from a cluster or a file. A transactional copy gets this one instead of `ttl`.
     pub expires_at: Expiry,
 }
 
 /// A lease loses its holder, who may have lost the lock by the time that the copy is used.
-impl From<ExactEntry> for Record {
-    fn from(exact: ExactEntry) -> Record {
-        let (expires_at, value) = (exact.expires_at_ms.map_or(Expiry::NEVER, Expiry::from_ms), exact.entry.value);
+impl From<Entry> for Record {
+    fn from(entry: Entry) -> Record {
+        let (expires_at, value) = (Expiry::from(entry.expires_at), entry.value);
         Record {
             expires_at,
-            ..Record::new(exact.entry.key, base::lease::disown(&value, expires_at).unwrap_or(value))
+            ..Record::new(entry.key, base::lease::disown(&value, expires_at).unwrap_or(value))
         }
     }
 }

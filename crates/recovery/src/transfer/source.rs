@@ -79,7 +79,7 @@ impl Source<'_> {
                 pairs.map_ok(|(key, value)| Record::new(key, value)).boxed()
             }
             Client::Txn(client) => {
-                let entries = client.snapshot(self.ts).scan_exact_entries(range, options);
+                let entries = client.snapshot(self.ts).scan_entries(range, options);
                 entries.map_ok(Record::from).boxed()
             }
         }

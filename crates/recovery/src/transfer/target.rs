@@ -160,8 +160,8 @@ pub(crate) async fn within_lease(
 
 async fn put_record(txn: &mut Transaction, record: &Record) -> Result<(), client::Error> {
     let (key, value) = (record.key.clone(), record.value.clone());
-    match (record.expires_at.ms(), record.ttl) {
-        (Some(expires_at_ms), _) => txn.put_until_ms(key, value, expires_at_ms).await,
+    match (record.expires_at.time(), record.ttl) {
+        (Some(time), _) => txn.put_with_ttl(key, value, time).await,
         (None, Some(ttl)) => txn.put_with_ttl(key, value, ttl).await,
         (None, None) => txn.put(key, value).await,
     }

@@ -73,7 +73,7 @@ impl Generator {
         let (session, value) = (*rng.pick(&SESSIONS), self.tag.to_string().into());
         let ttl_ms_max = *rng.pick(&[200, 1_500]);
         let ttl_ms = rng.between(1, ttl_ms_max);
-        let ttl = *rng.pick(&[Ttl::For(ttl_ms), Ttl::Exactly(ttl_ms), Ttl::Exactly(ttl_ms)]);
+        let ttl = Ttl::Exactly(ttl_ms);
         let put = match rng.below(6) {
             0 => (session, Effect::Put(value, Ttl::Never)),
             1 => (session, Effect::PutKeepingTtl(value)),

@@ -348,10 +348,9 @@ impl Worker {
     async fn write(&self, txn: &mut Transaction, key: &'static str, effect: &Effect) -> Result<(), Error> {
         match effect {
             Effect::Put(value, Ttl::Never) => txn.put(key, value.clone()).await,
-            Effect::Put(value, Ttl::For(ms)) => txn.put_with_ttl(key, value.clone(), Duration::from_millis(*ms)).await,
-            Effect::Put(value, Ttl::Exactly(ms)) => txn.put_with_ttl_ms(key, value.clone(), *ms).await,
-            Effect::Put(_, Ttl::Until(_)) => unreachable!("jobs have durations"),
-            Effect::PutKeepingTtl(value) => txn.put_keeping_ttl(key, value.clone()).await,
+            Effect::Put(value, Ttl::Exactly(ms)) => txn.put_with_ttl(key, value.clone(), Duration::from_millis(*ms)).await,
+            Effect::Put(_, Ttl::For(_) | Ttl::Until(_)) => unreachable!("jobs have exact durations"),
+            Effect::PutKeepingTtl(value) => txn.put_with_ttl(key, value.clone(), client::Expiry::Keep).await,
             Effect::Delete => txn.delete(key).await,
             Effect::Counter(op, _) => {
                 // An optimistic attempt takes no lock, whether or not `run` has locked the key in advance.
@@ -397,7 +396,7 @@ impl Worker {
         if mutations.is_empty() {
             return Ok(Ending::committed(None));
         }
-        self.client.apply(checks, mutations).await.map(ending_of)
+        self.client.try_apply(checks, mutations).await.map(ending_of)
     }
 
     async fn read_all(&self, ts: Ts) -> Result<Ending, Error> {
@@ -526,9 +525,8 @@ fn mutation((key, effect): &(&'static str, Effect)) -> Mutation {
     };
     match ttl {
         Ttl::Never => mutation,
-        Ttl::For(ms) => mutation.with_ttl(Duration::from_millis(ms)),
-        Ttl::Exactly(ms) => mutation.with_ttl_ms(ms),
-        Ttl::Until(_) => unreachable!("jobs have durations"),
+        Ttl::Exactly(ms) => mutation.with_ttl(Duration::from_millis(ms)),
+        Ttl::For(_) | Ttl::Until(_) => unreachable!("jobs have exact durations"),
     }
 }
 

@@ -159,7 +159,7 @@ impl Model {
             key: key.into(),
             value: version.value.clone()?,
             commit_ts,
-            expires_at: version.expires_at.ms().map(|ms| ms.div_ceil(1000)),
+            expires_at: version.expires_at.time(),
         };
         version.expires_at.ms().is_none_or(|ms| time_of(now).0 < ms).then_some(entry)
     }

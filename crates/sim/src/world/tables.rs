@@ -61,7 +61,7 @@ impl World {
         self.table_clients.values().any(|client| client.table.row(key).is_some())
     }
 
-    /// Compacts some rows of a table on one store, as `ferrite ctl compact` does.
+    /// Compacts some rows of a table on one store, as `ferrite ctl data compact` does.
     pub(super) fn compact_some_rows(&mut self) {
         let tables: Vec<&Table> = self.table_clients.values().map(|client| &client.table).collect();
         let table = *self.rng_faults.pick(&tables);

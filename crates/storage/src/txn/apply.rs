@@ -139,6 +139,7 @@ fn failure_of(index: usize, error: Option<CounterError>, current: Option<Current
             value: current.value,
             commit_ts: current.commit_ts.0,
             expires_at: current.expires_at.seconds(),
+            expires_at_ms: current.expires_at.to_wire().1,
         }),
     }
 }

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use base::{ByteSize, WallTime};
 use bytes::Bytes;
-use client::{AbortKind, Api, ClientOptions, Keyspace, RawClient};
+use client::{Api, ClientOptions, ErrorCode, Keyspace, RawClient};
 use parking_lot::Mutex;
 use redis_model::pubsub::Hub;
 use redis_model::{Database, Handle, Options, Stats, script};
@@ -96,8 +96,6 @@ impl Settings {
             api,
             deadline: self.timeout,
             tls: self.tls.clone(),
-            // A repeated write could overwrite a later one.
-            retry_undetermined: false,
             ..ClientOptions::default()
         }
     }
@@ -279,7 +277,7 @@ impl Backend {
         let key = settings.probe_key();
         let raw = RawClient::connect(&settings.endpoints, options.clone()).await?;
         match (raw.get(key.clone()).await, settings.keyspace.as_str()) {
-            (Err(error), name) if error.abort_kind() == Some(AbortKind::ApiVersionMismatch) => {
+            (Err(error), name) if error.last_code() == Some(ErrorCode::ApiVersionMismatch) => {
                 let keyspace = if name.is_empty() {
                     Keyspace::Id(0)
                 } else {
@@ -296,7 +294,7 @@ impl Backend {
         let transactions = client::TxnClient::connect(&settings.endpoints, options).await?;
         match transactions.snapshot(transactions.timestamp().await?).get(key).await {
             Ok(_) => Ok(Some(Api::V1)),
-            Err(error) if error.abort_kind() == Some(AbortKind::NoTransactions) => Ok(None),
+            Err(error) if error.last_code() == Some(ErrorCode::NoTransactions) => Ok(None),
             Err(error) => Err(error.into()),
         }
     }

@@ -5,7 +5,7 @@ use std::io;
 
 use base::{MonoTime, Ts, WallTime};
 use bytes::Bytes;
-use client::{AbortKind, ClientOptions, Hint, Isolation, KeyRange, RawClient, ScanOptions, Snapshot, TxnClient, TxnOptions};
+use client::{ClientOptions, ErrorCode, Hint, Isolation, KeyRange, RawClient, ScanOptions, Snapshot, TxnClient, TxnOptions};
 use futures::stream::{self, BoxStream};
 use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _};
 use tokio::runtime::{Builder, Handle, Runtime};
@@ -61,11 +61,7 @@ impl Clients {
     pub fn new(endpoints: Vec<String>, options: ClientOptions) -> Clients {
         Clients {
             endpoints,
-            // A repeated write could overwrite a later one.
-            options: ClientOptions {
-                retry_undetermined: false,
-                ..options
-            },
+            options,
             txn: OnceCell::new(),
             raw: OnceCell::new(),
             gatherer: Gatherer::default(),
@@ -136,10 +132,7 @@ impl Storage for Cluster {
             self.set_clock()?;
         }
         self.run(async {
-            let mut client = self.clients.txn().await?.clone();
-            if isolation == Isolation::Serializable {
-                client = client.with_isolation(isolation);
-            }
+            let client = self.clients.txn().await?.with_isolation(isolation);
             let mut inner = client.begin(TxnOptions {
                 pessimistic: !locks.is_empty(),
                 // Every command of a transaction arrived before its start timestamp was taken. Any commit timestamp above
@@ -452,10 +445,10 @@ impl From<client::Error> for Abort {
         let text = || base::log::chain(&error).to_string();
         match (&error, error.hint()) {
             (_, Hint::Undetermined) => Error::Undetermined.into(),
-            _ if error.abort_kind() == Some(AbortKind::NoTransactions) => Error::NoTransactions.into(),
-            _ if error.abort_kind() == Some(AbortKind::StoreFailure) => Error::Unavailable(text()).into(),
-            _ if error.code() == AbortKind::Closed => Error::Closed(text()).into(),
-            _ if error.code() == AbortKind::NoGrant => Error::Rejected(text()).into(),
+            _ if error.last_code() == Some(ErrorCode::NoTransactions) => Error::NoTransactions.into(),
+            _ if error.last_code() == Some(ErrorCode::StoreFailure) => Error::Unavailable(text()).into(),
+            _ if error.code() == ErrorCode::Closed => Error::Closed(text()).into(),
+            _ if error.code() == ErrorCode::NoGrant => Error::Rejected(text()).into(),
             (client::Error::WriteConflict { key, .. } | client::Error::Deadlock { key, .. }, _) => {
                 Abort::Conflict(Some(key.clone()))
             }
@@ -495,7 +488,8 @@ mod tests {
     fn a_failure_of_the_store_is_not_retried_as_a_conflict() {
         let failed = client::Error::Aborted {
             start_ts: Ts(1),
-            message: client::ErrorCode::StoreFailure.attach("storage engine failed"),
+            code: ErrorCode::StoreFailure,
+            message: "storage engine failed".into(),
         };
         assert!(matches!(Abort::from(failed), Abort::Failed(Error::Unavailable(_))));
     }

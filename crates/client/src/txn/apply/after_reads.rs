@@ -55,7 +55,7 @@ impl TxnClient {
         read_ts: Ts,
         ranges: Vec<KeyRange>,
     ) -> Result<EarlierReads, Error> {
-        self.core.require_ferrite("a serializable transaction")?;
+        self.core.require_ferrite("a commit that depends on earlier reads")?;
         let (keys, mut ranges): (Vec<_>, Vec<_>) = ranges.into_iter().partition(is_one_key);
         let keys = Vec::from_iter(BTreeSet::from_iter(keys.into_iter().map(|range| range.start)));
         let found = self.read_keys(call, read_ts, &keys).await?;
@@ -168,6 +168,17 @@ impl EarlierReads {
         txn.validate_at_commit(self.others.clone());
         Ok(())
     }
+}
+
+/// Adds the keys that `batch` sets or deletes, so that of two overlapping writers one fails, as in any transaction.
+pub(super) fn with_overwritten_keys(mut reads: Vec<KeyRange>, batch: &Batch) -> Vec<KeyRange> {
+    // A key within a range that was read needs no validation of its own. Looking at more ranges would cost more than it saves.
+    let ranges = Vec::from_iter(reads.iter().filter(|range| !is_one_key(range)).take(AT_ONCE).cloned());
+    let counters = BTreeSet::from_iter(batch.counter_keys());
+    let is_covered = |key: &Bytes| counters.contains(key) || ranges.iter().any(|range| range.contains(key));
+    let keys = batch.mutated_keys().into_iter().filter(|key| !is_covered(key));
+    reads.extend(keys.cloned().map(KeyRange::key));
+    reads
 }
 
 fn is_one_key(range: &KeyRange) -> bool {

@@ -1,17 +1,16 @@
 //! The checks and mutations of a batch, and their evaluation without I/O. Keys are in user form.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
 
 use base::Ts;
 use base::apply::{Condition, CounterOp, encode_counter};
-use base::expiry::{Expiry, Ttl};
+use base::expiry::Ttl;
 use bytes::Bytes;
 
 use super::counter_error;
 use crate::route::{PART_BYTES_MAX, PART_ITEMS_MAX};
-use crate::txn::transaction::writes::{check_ttl, ttl_of};
-use crate::{CommitToken, Entry, Error, ExactEntry};
+use crate::txn::transaction::writes::check_ttl;
+use crate::{CommitToken, Entry, Error, ErrorCode, Expiry};
 
 /// A condition on one key, for [`TxnClient::apply`](crate::TxnClient::apply) and [`Transaction::guard`](crate::Transaction::guard).
 /// An expired key is absent.
@@ -124,33 +123,14 @@ impl Mutation {
         Mutation::new(key, Op::Counter(CounterOp::Max(limit)))
     }
 
-    /// Makes the value expire `ttl` after the commit, rounded up to a whole second of the clock. A counter takes it only when it
-    /// is created, and otherwise keeps its expiry. A delete cannot have one. A `Database` does not round it.
+    /// Makes the value expire a [`Duration`](std::time::Duration) after the commit, or as another [`Expiry`] says. A counter takes
+    /// that only when it is created, and otherwise keeps its expiry. A delete cannot have one.
     #[must_use]
-    pub fn with_ttl(mut self, ttl: Duration) -> Mutation {
-        self.ttl = ttl_of(ttl);
-        self
-    }
-
-    /// Like [`Mutation::with_ttl`], in milliseconds and without rounding.
-    #[must_use]
-    pub fn with_ttl_ms(mut self, ttl_ms: u64) -> Mutation {
-        self.ttl = Ttl::Exactly(ttl_ms);
-        self
-    }
-
-    /// Like [`Mutation::with_ttl`], with a time in seconds since the Unix epoch.
-    #[must_use]
-    pub fn until(mut self, expires_at: u64) -> Mutation {
-        self.ttl = Ttl::Until(Expiry::from_seconds(expires_at));
-        self
-    }
-
-    /// Like [`Mutation::until`], in milliseconds.
-    #[must_use]
-    pub fn until_ms(mut self, expires_at_ms: u64) -> Mutation {
-        self.ttl = Ttl::Until(Expiry::from_ms(expires_at_ms));
-        self
+    pub fn with_ttl(self, ttl: impl Into<Expiry>) -> Mutation {
+        match Expiry::ttl(ttl.into()) {
+            Some(ttl) => Mutation { ttl, ..self },
+            None => self.keep_ttl(),
+        }
     }
 
     /// Makes a put keep the expiry of an existing key, as a counter does. A TTL then applies only if the key is absent.
@@ -158,14 +138,6 @@ impl Mutation {
     pub fn keep_ttl(mut self) -> Mutation {
         self.keeps_ttl = true;
         self
-    }
-
-    /// Removes the rounding of [`Mutation::with_ttl`].
-    pub(crate) fn with_exact_ttl(self) -> Mutation {
-        match self.ttl {
-            Ttl::For(ttl_ms) => self.with_ttl_ms(ttl_ms),
-            _ => self,
-        }
     }
 
     fn new(key: impl Into<Bytes>, op: Op) -> Mutation {
@@ -200,7 +172,7 @@ impl Batch {
                 continue;
             };
             let message = format!("mutation {index} {problem}");
-            return Err(Error::Refused { message });
+            return Err(Error::invalid(message));
         }
         Ok(Batch { checks, mutations })
     }
@@ -231,8 +203,8 @@ impl Batch {
     /// Returns the position of the mutation for which `token` was reserved.
     pub fn position_of(&self, token: &CommitToken) -> Result<usize, Error> {
         let has_key = |mutation: &Mutation| token.reserved_for.as_ref() == Some(&mutation.key);
-        self.mutations.iter().position(has_key).ok_or_else(|| Error::Refused {
-            message: "the commit token was not issued for a key that this write changes: get a new token for one of them".into(),
+        self.mutations.iter().position(has_key).ok_or_else(|| {
+            Error::invalid("the commit token was not issued for a key that this write changes: get a new token for one of them")
         })
     }
 
@@ -255,14 +227,14 @@ impl Batch {
     }
 
     /// Evaluates the batch as a store does. `entries` are those of the [`Batch::read_keys`] that exist.
-    pub fn evaluate(&self, entries: &[ExactEntry]) -> Result<Verdict, Error> {
-        let entries: BTreeMap<&Bytes, &ExactEntry> = entries.iter().map(|exact| (&exact.entry.key, exact)).collect();
+    pub fn evaluate(&self, entries: &[Entry]) -> Result<Verdict, Error> {
+        let entries: BTreeMap<&Bytes, &Entry> = entries.iter().map(|entry| (&entry.key, entry)).collect();
         for (index, check) in self.checks.iter().enumerate() {
-            let current = entries.get(&check.key).map(|exact| &exact.entry);
+            let current = entries.get(&check.key).copied();
             if matches!(check.condition, Condition::CommitTs(_)) && current.is_some_and(|entry| entry.commit_ts == Ts(0)) {
                 let message =
                     format!("check {index} needs a commit timestamp, which this store does not report: compare the value");
-                return Err(Error::Refused { message });
+                return Err(Error::refused(ErrorCode::Unsupported, message));
             }
             if !check
                 .condition
@@ -275,12 +247,12 @@ impl Batch {
         let (mut writes, mut counters) = (Vec::new(), Vec::new());
         for (index, mutation) in self.mutations.iter().enumerate() {
             let current = entries.get(&mutation.key).filter(|_| mutation.reads());
-            let ttl = current.map_or(mutation.ttl, |exact| exact.expiry().into());
+            let ttl = current.map_or(mutation.ttl, |entry| entry.ttl());
             writes.push(match &mutation.op {
                 Op::Put(value) => Some((value.clone(), ttl)),
                 Op::Delete => None,
                 Op::Counter(op) => {
-                    let counter = op.apply(current.map(|exact| &exact.entry.value[..]));
+                    let counter = op.apply(current.map(|entry| &entry.value[..]));
                     let counter = counter.map_err(|error| counter_error(index, error))?;
                     counters.push(counter);
                     Some((encode_counter(counter), ttl))
@@ -293,8 +265,9 @@ impl Batch {
 
 #[cfg(test)]
 mod tests {
+    use std::time::{Duration, UNIX_EPOCH};
+
     use super::*;
-    use crate::AbortKind;
 
     const MINUTE: Duration = Duration::from_secs(60);
 
@@ -303,8 +276,13 @@ mod tests {
         Batch::new(checks, mutations)?.evaluate(&entries)
     }
 
-    fn entry(key: &'static str, value: &'static str, expires_at_ms: u64) -> ExactEntry {
-        ExactEntry::new(key.into(), value.into(), Ts(7), Expiry::from_ms(expires_at_ms))
+    fn entry(key: &'static str, value: &'static str, expires_at_ms: u64) -> Entry {
+        Entry {
+            key: key.into(),
+            value: value.into(),
+            commit_ts: Ts(7),
+            expires_at: base::expiry::Expiry::from_ms(expires_at_ms).time(),
+        }
     }
 
     #[test]
@@ -312,8 +290,8 @@ mod tests {
         let mutations = ["hits", "new"].map(|key| Mutation::add(key, 1).with_ttl(MINUTE));
         let expected = Verdict::Passed {
             writes: vec![
-                Some(("42".into(), Ttl::Until(Expiry::from_ms(9)))),
-                Some(("1".into(), Ttl::For(60_000))),
+                Some(("42".into(), Ttl::Until(base::expiry::Expiry::from_ms(9)))),
+                Some(("1".into(), Ttl::Exactly(60_000))),
             ],
             counters: vec![42, 1],
         };
@@ -325,7 +303,7 @@ mod tests {
         let checks = vec![Check::commit_ts("name", Ts(7)), Check::absent("name"), Check::exists("new")];
         let expected = Verdict::CheckFailed {
             index: 1,
-            current: Some(entry("name", "ada", 0).entry),
+            current: Some(entry("name", "ada", 0)),
         };
         assert_eq!(evaluate(checks, vec![Mutation::add("name", 1)]).expect("valid"), expected);
     }
@@ -333,17 +311,16 @@ mod tests {
     #[test]
     fn invalid_mutations_are_rejected() {
         let cases = [
-            (vec![Mutation::max("name", 1)], AbortKind::NotNumeric),
-            (vec![Mutation::add("hits", i64::MAX)], AbortKind::Overflow),
-            (vec![Mutation::add("hits", 1), Mutation::delete("hits")], AbortKind::Other),
-            (vec![Mutation::delete("hits").with_ttl(MINUTE)], AbortKind::Other),
-            (vec![Mutation::put("hits", "1").with_ttl(Duration::ZERO)], AbortKind::Other),
-            (vec![Mutation::delete("hits").keep_ttl()], AbortKind::Other),
-            (vec![Mutation::put("hits", "1").with_ttl_ms(0)], AbortKind::Other),
-            (vec![Mutation::put("hits", "1").until(0)], AbortKind::Other),
+            (vec![Mutation::max("name", 1)], ErrorCode::NotNumeric),
+            (vec![Mutation::add("hits", i64::MAX)], ErrorCode::Overflow),
+            (vec![Mutation::add("hits", 1), Mutation::delete("hits")], ErrorCode::Invalid),
+            (vec![Mutation::delete("hits").with_ttl(MINUTE)], ErrorCode::Invalid),
+            (vec![Mutation::put("hits", "1").with_ttl(Duration::ZERO)], ErrorCode::Invalid),
+            (vec![Mutation::delete("hits").keep_ttl()], ErrorCode::Invalid),
+            (vec![Mutation::put("hits", "1").with_ttl(UNIX_EPOCH)], ErrorCode::Invalid),
         ];
         for (mutations, kind) in cases {
-            assert_eq!(evaluate(vec![], mutations).expect_err("invalid").abort_kind(), Some(kind));
+            assert_eq!(evaluate(vec![], mutations).expect_err("invalid").last_code(), Some(kind));
         }
     }
 }

@@ -38,8 +38,8 @@ use crate::txn::lease::is_guard;
 use crate::txn::locks::FAIR_KEYS_MAX;
 use crate::txn::plan::Plan;
 use crate::txn::resolve::Purpose;
-use crate::txn::{Core, Entry, Transaction, TxnClient, TxnOptions};
-use crate::{AbortKind, Error, Hint};
+use crate::txn::{Core, Transaction, TxnClient, TxnOptions};
+use crate::{Entry, Error, ErrorCode, Hint};
 
 /// A batch locks the counter after this many transactions have held it or have rolled the batch back.
 const SETBACKS_MAX: usize = 8;
@@ -246,7 +246,7 @@ async fn record_rollback(core: Arc<Core>, plan: Plan) {
 }
 
 fn forbids_locks(error: &Error) -> bool {
-    error.is_rejection() && !matches!(error.abort_kind(), Some(AbortKind::NotNumeric | AbortKind::Overflow))
+    error.is_rejection() && !matches!(error.last_code(), Some(ErrorCode::NotNumeric | ErrorCode::Overflow))
 }
 
 fn failed_check(index: usize, current: Option<Entry>) -> ApplyResponse {
@@ -254,9 +254,10 @@ fn failed_check(index: usize, current: Option<Entry>) -> ApplyResponse {
         reason: Reason::Check.into(),
         index: index as u32,
         current: current.map(|entry| ApplyValue {
+            expires_at: 0,
+            expires_at_ms: entry.expires_at_ms().unwrap_or(0),
             value: entry.value,
             commit_ts: entry.commit_ts.0,
-            expires_at: entry.expires_at.unwrap_or(0),
         }),
     };
     ApplyResponse {

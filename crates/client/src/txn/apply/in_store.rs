@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use base::apply::{Condition, CounterError, CounterOp, decode_counter};
+use base::expiry::Expiry;
 use base::{Ts, runtime};
 use bytes::Bytes;
 use proto::kvrpcpb::apply_failure::Reason;
@@ -26,8 +27,8 @@ use crate::retry::Cause;
 use crate::txn::key_error::{KeyFailure, locked};
 use crate::txn::outcome::unsettled;
 use crate::txn::resolve::Purpose;
-use crate::txn::{Core, Entry, Outcome, Snapshot};
-use crate::{CommitToken, Error, Hint};
+use crate::txn::{Core, Outcome, Snapshot};
+use crate::{CommitToken, Entry, Error, ErrorCode, Hint};
 
 /// After this many backoffs for a lock, a batch queues for it in a transaction. They add up to a quarter of a second. With much
 /// less, the transactions of waiting batches would keep a hot key locked, and no batch would return to the fast way.
@@ -207,9 +208,8 @@ impl Core {
         let pairs = snapshot.batch_get_wire(call, wire_keys).await?;
         let values: BTreeMap<Bytes, Bytes> = self.router.user_pairs(pairs)?.into_iter().collect();
         let counters: Option<Vec<i64>> = keys.iter().map(|key| decode_counter(values.get(*key)?).ok()).collect();
-        let counters = counters.ok_or_else(|| Error::Refused {
-            message: format!("the batch was committed at {commit_ts}, but one of its counters had already expired"),
-        })?;
+        let message = || format!("the batch was committed at {commit_ts}, but one of its counters had already expired");
+        let counters = counters.ok_or_else(|| Error::refused(ErrorCode::Other, message()))?;
         Ok(Some(ApplyResponse {
             commit_ts: commit_ts.0,
             counters,
@@ -266,7 +266,7 @@ fn check_failed(check: &Check, failure: ApplyFailure) -> Applied {
             key: check.key.clone(),
             value: current.value,
             commit_ts: Ts(current.commit_ts),
-            expires_at: (current.expires_at > 0).then_some(current.expires_at),
+            expires_at: Expiry::from_wire(current.expires_at, current.expires_at_ms).time(),
         }),
     }
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use base::expiry::Ttl;
-use base::runtime;
+use base::{Ts, runtime};
 use bytes::Bytes;
 
 use super::Applied;
@@ -14,7 +14,14 @@ use super::batch::{Batch, Verdict};
 use super::reserved::Starts;
 use crate::call::Call;
 use crate::txn::{RunOptions, RunStep, Transaction, TxnClient};
-use crate::{AbortKind, Error};
+use crate::{Error, ErrorCode};
+
+/// The transactions in which a batch can run.
+pub(super) enum Attempts {
+    New(Starts),
+    /// That of a [`Hold`](super::Hold), until it has been used.
+    Held(Option<Box<Transaction>>),
+}
 
 impl TxnClient {
     /// Evaluates a batch without mutations on one snapshot.
@@ -33,7 +40,7 @@ impl TxnClient {
         batch: &Batch,
         deadline: Duration,
         mut earlier: Option<EarlierReads>,
-        mut starts: Starts,
+        mut attempts: Attempts,
     ) -> Result<Applied, Error> {
         runtime::reach("batch_in_transaction");
         let mut run = self.start_run(RunOptions {
@@ -43,7 +50,10 @@ impl TxnClient {
         });
         loop {
             let mut txn = run.begin().await?;
-            starts.assign(&mut txn)?;
+            match &mut attempts {
+                Attempts::New(starts) => starts.assign(&mut txn)?,
+                Attempts::Held(held) => txn = *held.take().ok_or(Error::RolledBack { start_ts: Ts(0) })?,
+            }
             let mut verdict = self.lock_and_write(&mut txn, batch).await;
             if let (Ok(Verdict::Passed { .. }), Some(earlier)) = (&verdict, &mut earlier) {
                 match Box::pin(earlier.bind(self, &mut txn)).await {
@@ -62,7 +72,7 @@ impl TxnClient {
                         }
                         Ok(RunStep::Retry) => {}
                         // The next attempt finds the first check that fails, and its value.
-                        Err(error) if error.is_rejection() && error.abort_kind() == Some(AbortKind::GuardFailed) => {
+                        Err(error) if error.is_rejection() && error.last_code() == Some(ErrorCode::GuardFailed) => {
                             run.retry_after(Error::RolledBack { start_ts }).await?;
                         }
                         Err(error) => return Err(error),

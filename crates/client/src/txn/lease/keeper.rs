@@ -110,7 +110,7 @@ impl Claim {
     /// Returns the fencing token, and when the last successful put was sent.
     async fn acquire(self: &Arc<Self>) -> Result<(Ts, MonoTime), Error> {
         let sent = runtime::now();
-        let token = match self.put_if(Check::absent(self.key.clone())).await {
+        let token = match self.put_if(&self.client, Check::absent(self.key.clone())).await {
             Ok(Applied::Committed { commit_ts, .. }) => commit_ts,
             Ok(Applied::CheckFailed { current, .. }) => {
                 return Err(taken(&self.key, &current.map(|entry| entry.value).unwrap_or_default()));
@@ -171,10 +171,14 @@ impl Claim {
 
     /// Returns when a successful renewal was sent, or `None` if the record is gone or `deadline` has passed.
     async fn renew(&self, deadline: MonoTime) -> Option<MonoTime> {
+        let client = TxnClient {
+            is_urgent: true,
+            ..self.client.clone()
+        };
         let attempts = async {
             loop {
                 let sent = runtime::now();
-                match self.put_if(self.guard()).await {
+                match self.put_if(&client, self.guard()).await {
                     Ok(Applied::Committed { .. }) => return Some(sent),
                     Ok(Applied::CheckFailed { .. }) => return None,
                     Err(error) => tracing::warn!(error = %base::log::chain(&error), "retry the renewal of a lease"),
@@ -202,16 +206,16 @@ impl Claim {
         }
     }
 
-    async fn put_if(&self, check: Check) -> Result<Applied, Error> {
-        let put = Mutation::put(self.key.clone(), self.record.clone()).with_ttl_ms(self.ttl.as_millis() as u64);
-        Box::pin(self.client.apply(vec![check], vec![put])).await
+    async fn put_if(&self, client: &TxnClient, check: Check) -> Result<Applied, Error> {
+        let put = Mutation::put(self.key.clone(), self.record.clone()).with_ttl(self.ttl);
+        Box::pin(client.try_apply(vec![check], vec![put])).await
     }
 
     /// Returns false if the record was already gone.
     async fn delete(&self) -> Result<bool, Error> {
         let delete = self
             .client
-            .apply(vec![self.guard()], vec![Mutation::delete(self.key.clone())]);
+            .try_apply(vec![self.guard()], vec![Mutation::delete(self.key.clone())]);
         Ok(matches!(Box::pin(delete).await?, Applied::Committed { .. }))
     }
 

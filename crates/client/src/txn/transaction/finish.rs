@@ -28,9 +28,8 @@ impl Transaction {
     }
 
     pub(in crate::txn) async fn try_commit(self) -> Result<Option<Ts>, Failed> {
-        if let Some(message) = self.losses.obstacle() {
-            let start_ts = self.start.begun().map_or(Ts(0), |begun| begun.start_ts);
-            return Err(Error::Aborted { start_ts, message }.into());
+        if let Some(error) = self.losses.obstacle(self.start.begun().map_or(Ts(0), |begun| begun.start_ts)) {
+            return Err(error.into());
         }
         if self.buffer.len() == 0 && self.start.begun().is_none() && self.guards.is_empty() {
             return Ok(None);
@@ -122,7 +121,6 @@ impl Transaction {
             }
             return Ok(Validation::default());
         };
-        self.core.require_ferrite("a serializable transaction")?;
         if let Some(earlier) = self.earlier_reads.take() {
             return Ok(Validation { guards, ..*earlier });
         }
@@ -133,6 +131,9 @@ impl Transaction {
         // A pessimistic lock does not notice a write between the snapshot and itself.
         let is_protected = |key: &Bytes| !self.options.pessimistic && plan.locks(key);
         let reads = self.reads.validation(self.form(), begun.snapshot.ts(), is_protected);
+        if !reads.is_empty() {
+            self.core.check_validation_support()?;
+        }
         Ok(Validation { guards, ..reads })
     }
 

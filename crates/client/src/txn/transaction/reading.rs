@@ -11,14 +11,14 @@ use futures::{StreamExt, TryStreamExt};
 use proto::kvrpcpb::KvPair;
 
 use super::Transaction;
-use crate::Error;
 use crate::keys::{KeyRange, Pair};
 use crate::scan::{self, Cursor, ScanOptions};
+use crate::txn::Snapshot;
 use crate::txn::merge::{Merge, Own};
 use crate::txn::reads::{Seen, find};
 use crate::txn::start::StoredPages;
-use crate::txn::turns::{Seat, Subjects};
-use crate::txn::{Entry, ExactEntry, Snapshot};
+use crate::txn::turns::{Seat, Subjects, subject_of_scan};
+use crate::{Entry, Error};
 
 impl Transaction {
     /// Returns the value of `key`, or `None` if it does not exist.
@@ -36,16 +36,16 @@ impl Transaction {
     /// Like [`Transaction::get`], with the commit timestamp and the expiry. The transaction's own write has a zero commit
     /// timestamp, and an expiry only if that does not depend on the commit.
     pub async fn get_entry(&self, key: impl Into<Bytes>) -> Result<Option<Entry>, Error> {
-        Ok(self.get_exact_entry(key).await?.map(|exact| exact.entry))
-    }
-
-    /// Like [`Transaction::get_entry`], with the expiry in milliseconds.
-    pub async fn get_exact_entry(&self, key: impl Into<Bytes>) -> Result<Option<ExactEntry>, Error> {
         let key: Bytes = key.into();
         let wire = self.wire(key.clone());
         if let Some(own) = self.buffer.get(&wire) {
             let expiry = self.buffer.ttl(&wire).fixed().unwrap_or_default();
-            return Ok(own.map(|value| ExactEntry::new(key, value, Ts(0), expiry)));
+            return Ok(own.map(|value| Entry {
+                key,
+                value,
+                commit_ts: Ts(0),
+                expires_at: expiry.time(),
+            }));
         }
         let entries = self.stored_entries([wire].into()).await;
         Ok(entries.inspect_err(|error| self.losses.end.on_error(error))?.pop())
@@ -104,7 +104,7 @@ impl Transaction {
     }
 
     /// Reads wire keys without the transaction's own writes.
-    pub(in crate::txn) async fn stored_entries(&self, keys: BTreeSet<Bytes>) -> Result<Vec<ExactEntry>, Error> {
+    pub(in crate::txn) async fn stored_entries(&self, keys: BTreeSet<Bytes>) -> Result<Vec<Entry>, Error> {
         self.core.router.user_entries(self.stored(keys, true).await?)
     }
 
@@ -119,7 +119,7 @@ impl Transaction {
         }
         let begun = self.start.take(&mut call).await?;
         let (locked, others): (BTreeSet<Bytes>, _) = keys.into_iter().partition(|key| self.locks.keys.contains(key));
-        let noted = self.reads.is_serializable.then(|| others.clone());
+        let noted = (self.reads.is_serializable || self.seat.is_some()).then(|| others.clone());
         let snapshot = begun.snapshot.with_commit_ts(needs_commit_ts);
         let mut pairs = snapshot.batch_get_wire(&mut call, others).await?;
         self.reads.on_pairs(&pairs, snapshot.ts());
@@ -165,13 +165,14 @@ impl Transaction {
         let may_be_deleted = own.values().filter(|value| value.is_none()).count() + locked.len();
         let limit = options.limit.saturating_add(may_be_deleted);
         let mut on_first = (may_be_deleted > 0).then(|| self.buffer.gaps().on_scan(whole.clone(), options.reverse));
+        let subject = subject_of_scan(&range, options.reverse);
         // A bound that has moved is that of a gap, which is a key or its successor.
         let user = |bound: &Bytes, wire: &Bytes, user: Bytes| form.user(bound).filter(|_| bound != wire).unwrap_or(user);
         let rest = KeyRange {
-            start: user(&wire_range.start, &whole.start, range.start.clone()),
+            start: user(&wire_range.start, &whole.start, range.start),
             end: user(&wire_range.end, &whole.end, range.end),
         };
-        let stored = self.scan_snapshot(range.start, rest, ScanOptions { limit, ..options }, relies_on_values);
+        let stored = self.scan_snapshot(subject, rest, ScanOptions { limit, ..options }, relies_on_values);
         let locked = (!locked.is_empty()).then(|| (locked, self.under_locks()));
         let merge = Merge::new(own, locked, stored, options);
         let (end, core) = (self.losses.end.clone(), self.core.clone());
@@ -190,7 +191,6 @@ impl Transaction {
         .boxed()
     }
 
-    /// `subject` is the start of the range that the caller has asked for.
     fn scan_snapshot(
         &self,
         subject: Bytes,

@@ -25,7 +25,10 @@ use crate::txn::turns::Subjects;
 impl Transaction {
     /// Locks wire keys as the first step of an optimistic transaction. Their heartbeats end at `until`, if that is given.
     pub(in crate::txn) async fn lock_in_advance(&mut self, keys: BTreeSet<Bytes>, until: Option<MonoTime>) -> Result<(), Error> {
-        assert!(self.start.begun().is_none(), "the transaction has not read anything");
+        assert!(
+            self.buffer.keys().next().is_none(),
+            "the transaction has not written anything"
+        );
         self.locks.heartbeat_until = until;
         self.lock(keys, false, false).await?;
         // The commit adds these keys. Until then, the buffer has only those that the caller uses.
@@ -65,13 +68,15 @@ impl Transaction {
 
     /// Returns what the transaction competes for. That is nothing if it has not read, or cannot commit.
     pub(in crate::txn) fn subjects(&self) -> Subjects {
-        if self.start.begun().is_none() || self.losses.obstacle().is_some() {
+        if self.start.begun().is_none() || self.losses.obstacle(Ts(0)).is_some() {
             return Subjects::default();
         }
         let mut scans = self.reads.scanned(self.form());
         scans.retain(|(_, part)| self.buffer.has_key_in(part));
-        let keys = self.buffer.keys().take(Subjects::MAX).cloned().collect();
-        Subjects { scans, keys }
+        let updated = self.reads.updated(|key| self.buffer.has_key(key));
+        let others = self.buffer.keys().filter(|key| !updated.contains(key));
+        let blind = others.take(Subjects::MAX - updated.len()).cloned().collect();
+        Subjects { scans, updated, blind }
     }
 
     /// Returns true if a call has failed in a way that a new transaction may avoid.

@@ -1,21 +1,19 @@
 //! The writes of a transaction that are more than a buffered value: puts that expire, and range deletions.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
 
-use base::expiry::{Expiry, Ttl};
+use base::expiry::{self, Ttl};
 use bytes::Bytes;
 use futures::TryStreamExt;
 
 use super::Transaction;
-use crate::Error;
 use crate::keys::KeyRange;
 use crate::scan::ScanOptions;
-use crate::txn::losses::Write;
+use crate::{Error, Expiry};
 
 impl Transaction {
-    /// Like [`Transaction::put`], for a value that expires `ttl` after the transaction's commit, rounded up to a whole second
-    /// of the clock. The key is absent in every snapshot from then on. A later put without a TTL makes it permanent.
+    /// Like [`Transaction::put`], for a value that expires a [`Duration`](std::time::Duration) after the commit, or as another
+    /// [`Expiry`] says. The key is absent in every snapshot from then on. [`Expiry::Keep`] reads the key.
     ///
     /// # Errors
     /// [`Error::Refused`] if `ttl` is zero or out of range, or the cluster is TiKV.
@@ -23,44 +21,9 @@ impl Transaction {
         &mut self,
         key: impl Into<Bytes>,
         value: impl Into<Bytes>,
-        ttl: Duration,
+        ttl: impl Into<Expiry>,
     ) -> impl Future<Output = Result<(), Error>> {
-        self.put_expiring(key.into(), value.into(), Some(ttl_of(ttl)))
-    }
-
-    /// Like [`Transaction::put_with_ttl`], in milliseconds and without rounding.
-    pub fn put_with_ttl_ms(
-        &mut self,
-        key: impl Into<Bytes>,
-        value: impl Into<Bytes>,
-        ttl_ms: u64,
-    ) -> impl Future<Output = Result<(), Error>> {
-        self.put_expiring(key.into(), value.into(), Some(Ttl::Exactly(ttl_ms)))
-    }
-
-    /// Like [`Transaction::put_with_ttl`], with a time in seconds since the Unix epoch.
-    pub fn put_until(
-        &mut self,
-        key: impl Into<Bytes>,
-        value: impl Into<Bytes>,
-        expires_at: u64,
-    ) -> impl Future<Output = Result<(), Error>> {
-        self.put_expiring(key.into(), value.into(), Some(Ttl::Until(Expiry::from_seconds(expires_at))))
-    }
-
-    /// Like [`Transaction::put_until`], in milliseconds.
-    pub fn put_until_ms(
-        &mut self,
-        key: impl Into<Bytes>,
-        value: impl Into<Bytes>,
-        expires_at_ms: u64,
-    ) -> impl Future<Output = Result<(), Error>> {
-        self.put_expiring(key.into(), value.into(), Some(Ttl::Until(Expiry::from_ms(expires_at_ms))))
-    }
-
-    /// Like [`Transaction::put`], but an existing key keeps its expiry. This reads the key.
-    pub fn put_keeping_ttl(&mut self, key: impl Into<Bytes>, value: impl Into<Bytes>) -> impl Future<Output = Result<(), Error>> {
-        self.put_expiring(key.into(), value.into(), None)
+        self.put_expiring(key.into(), value.into(), Expiry::ttl(ttl.into()))
     }
 
     /// Deletes the keys of a range that the transaction sees, including its own writes, and returns their number. A pessimistic
@@ -71,23 +34,22 @@ impl Transaction {
     /// snapshot is not deleted, and is a conflict only for a serializable transaction.
     pub fn delete_range(&mut self, range: impl Into<KeyRange>) -> impl Future<Output = Result<usize, Error>> {
         let range: KeyRange = range.into();
-        self.losses.on_start(Write::DeleteRange(range.clone()));
+        self.losses.on_start();
         async move {
             let deleted = self.run_delete_range(range).await;
             self.losses.on_outcome(deleted)
         }
     }
 
-    /// For `open` in each language: any failed write fails the commit, unless a rollback to a savepoint undoes it.
-    #[doc(hidden)]
-    pub fn require_all_writes(&mut self) {
-        self.losses.is_strict = true;
-    }
-
     /// Without `ttl`, the key keeps its own.
-    pub(crate) fn put_expiring(&mut self, key: Bytes, value: Bytes, ttl: Option<Ttl>) -> impl Future<Output = Result<(), Error>> {
+    pub(in crate::txn) fn put_expiring(
+        &mut self,
+        key: Bytes,
+        value: Bytes,
+        ttl: Option<Ttl>,
+    ) -> impl Future<Output = Result<(), Error>> {
         let key = self.wire(key);
-        self.losses.on_start(Write::Put(key.clone(), value.clone()));
+        self.losses.on_start();
         async move {
             let prepared = self.prepare_expiring(key.clone(), ttl).await;
             let ttl = self.losses.on_outcome(prepared)?;
@@ -107,7 +69,7 @@ impl Transaction {
             return Ok(known);
         }
         let current = self.stored_entries([key].into()).await?.pop();
-        Ok(current.map_or(Ttl::Never, |entry| entry.expiry().into()))
+        Ok(current.map_or(Ttl::Never, |entry| entry.ttl()))
     }
 
     /// Changes the buffer only after all keys are read and locked.
@@ -130,11 +92,6 @@ impl Transaction {
     }
 }
 
-/// Rounds up to whole milliseconds.
-pub(in crate::txn) fn ttl_of(ttl: Duration) -> Ttl {
-    Ttl::For(u64::try_from(ttl.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX))
-}
-
 /// Rejects what a store would reject, and zero, which on the wire means that a value never expires.
 pub(in crate::txn) fn check_ttl(ttl: Ttl) -> Result<(), Error> {
     let (ttl_ms, expires_at, is_exact) = ttl.to_wire();
@@ -142,10 +99,10 @@ pub(in crate::txn) fn check_ttl(ttl: Ttl) -> Result<(), Error> {
         return Ok(());
     }
     let what = match ttl {
-        Ttl::Until(Expiry::NEVER) => "the expiry".to_owned(),
+        Ttl::Until(expiry::Expiry::NEVER) => "the expiry".to_owned(),
         Ttl::Until(_) => format!("the expiry {expires_at}"),
         Ttl::Never | Ttl::For(_) | Ttl::Exactly(_) => format!("a TTL of {ttl_ms} ms"),
     };
     let message = format!("{what} is out of range: expected more than zero, and at most 2^36 seconds");
-    Err(Error::Refused { message })
+    Err(Error::invalid(message))
 }

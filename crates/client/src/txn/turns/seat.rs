@@ -23,9 +23,12 @@ const ATTEMPTS_PER_TERM: u32 = 3;
 /// The subjects of an attempt, in wire form.
 #[derive(Default)]
 pub(in crate::txn) struct Subjects {
-    /// The start of each scan, and the part that the attempt depends on.
+    /// The subject of each scan, and the part that the attempt depends on.
     pub scans: Vec<(Bytes, KeyRange)>,
-    pub keys: Vec<Bytes>,
+    /// The keys that it has read and written.
+    pub updated: Vec<Bytes>,
+    /// The keys that it has only written.
+    pub blind: Vec<Bytes>,
 }
 
 /// Shared by a run and its current transaction.
@@ -42,7 +45,19 @@ struct State {
     next: Option<Bytes>,
     first_read: Option<Bytes>,
     is_retry: bool,
+    /// The keys that earlier attempts have only written, and have lost on.
+    lost_on: Vec<Bytes>,
     attempt_began: MonoTime,
+}
+
+/// Returns the subject of a scan. A reverse scan begins at the end of its range, so it competes only with those that have the same
+/// end. The subject still starts with the range's start, which the client has a grant for.
+pub(in crate::txn) fn subject_of_scan(range: &KeyRange, is_reverse: bool) -> Bytes {
+    if is_reverse {
+        [&range.start[..], b"\0", &range.end[..]].concat().into()
+    } else {
+        range.start.clone()
+    }
 }
 
 impl Subjects {
@@ -50,7 +65,11 @@ impl Subjects {
     pub const MAX: usize = 32;
 
     fn iter(&self) -> impl Iterator<Item = &Bytes> {
-        self.scans.iter().map(|(start, _)| start).chain(&self.keys)
+        self.scans
+            .iter()
+            .map(|(start, _)| start)
+            .chain(&self.updated)
+            .chain(&self.blind)
     }
 
     fn find(&self, subject: &Bytes) -> Option<&Bytes> {
@@ -116,7 +135,7 @@ impl Seat {
 
     /// Chooses the turn of the next attempt. `key` is that of the conflict, if it is known.
     pub fn on_conflict(&self, subjects: &Subjects, key: Option<&Bytes>) {
-        let lost = key.and_then(|key| subjects.of_conflict(key));
+        let lost = key.and_then(|key| self.cause(subjects, key));
         let next = match self.held(subjects) {
             Some(held) => lost.or(Some(held)),
             None => self
@@ -134,6 +153,27 @@ impl Seat {
         if let Some(turn) = turn {
             Box::pin(turn.end()).await;
         }
+    }
+
+    /// Returns the subject behind a conflict on `key`.
+    ///
+    /// A key that the attempt has only written is often derived from one that it has updated, such as a log entry under the next
+    /// number of a counter. The next attempt then has another such key, so it is the subject only if it conflicts again.
+    fn cause<'a>(&self, subjects: &'a Subjects, key: &Bytes) -> Option<&'a Bytes> {
+        let (subject, lost_on) = (subjects.of_conflict(key)?, &mut self.state.lock().lost_on);
+        if subjects.updated.is_empty() || !subjects.blind.contains(subject) || lost_on.contains(key) {
+            return Some(subject);
+        }
+        let guess = &subjects.updated[lost_on.len() % subjects.updated.len()];
+        lost_on.push(key.clone());
+        let (turns, now) = (self.core.turns.lock(), runtime::now());
+        Some(
+            subjects
+                .updated
+                .iter()
+                .find(|key| turns.heat.is_hot(key, now))
+                .unwrap_or(guess),
+        )
     }
 
     /// Returns true for the first attempt.

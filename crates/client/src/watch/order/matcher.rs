@@ -11,19 +11,19 @@ use base::Ts;
 use bytes::Bytes;
 
 use super::sorter::{Sorter, TooLarge};
-use crate::watch::{Break, ChangeKind, Record};
+use crate::watch::{Break, Change, ChangeKind};
 
 /// A row that a store sent for a registration.
 #[derive(Clone, Debug)]
 pub(in crate::watch) enum Row {
     /// The first phase of a change, without its commit timestamp. A higher generation replaces a lower one.
-    Prewrite { change: Record, generation: u64 },
+    Prewrite { change: Change, generation: u64 },
     /// The end of a prewrite.
     Outcome(Outcome),
     /// A complete change.
-    Committed(Record),
+    Committed(Change),
     /// A range deletion that may have removed changes before the registration could send them.
-    Erasure(Record),
+    Erasure(Change),
     /// A break in history, which bypasses the sorter.
     Break(Break),
     /// The incremental scan has ended.
@@ -36,7 +36,7 @@ pub(in crate::watch) struct Outcome {
     pub key: Bytes,
     pub start_ts: Ts,
     /// It has no old value, and its value is empty unless that is short.
-    pub commit: Option<Record>,
+    pub commit: Option<Change>,
 }
 
 impl Outcome {
@@ -46,7 +46,7 @@ impl Outcome {
 }
 
 struct Prewrite {
-    change: Record,
+    change: Change,
     generation: u64,
     /// False if an earlier row of the key may have had the value that commits.
     is_certain: bool,
@@ -54,15 +54,16 @@ struct Prewrite {
 
 impl Prewrite {
     /// Returns the committed change, unless its value is unknown.
-    fn complete(self, commit: &Record) -> Option<Record> {
+    fn complete(self, commit: &Change) -> Option<Change> {
         if commit.kind == ChangeKind::Delete || !commit.value.is_empty() {
-            return Some(Record {
+            return Some(Change {
                 old_value: self.change.old_value,
                 ..commit.clone()
             });
         }
-        (self.is_certain && self.change.kind == commit.kind).then_some(Record {
+        (self.is_certain && self.change.kind == commit.kind).then_some(Change {
             commit_ts: commit.commit_ts,
+            value_ts: commit.commit_ts,
             ..self.change
         })
     }
@@ -124,7 +125,7 @@ impl Matcher {
         Ok(())
     }
 
-    fn on_prewrite(&mut self, change: Record, generation: u64) {
+    fn on_prewrite(&mut self, change: Change, generation: u64) {
         if self.dropped.contains(&change.start_ts) {
             return;
         }

@@ -34,7 +34,7 @@ pub(super) use matcher::{Outcome, Row};
 pub(super) use sorter::{Chunk, ChunkId, SpillJob, Spilled};
 use sorter::{Sorter, TooLarge};
 
-use super::{Break, RecordBatch, WatchError, WatchOptions};
+use super::{Break, ChangeBatch, WatchError, WatchOptions};
 use crate::cache::Region;
 use crate::keys::KeyRange;
 
@@ -218,7 +218,7 @@ impl Machine {
     }
 
     /// Returns the next batch, if there is one. An error follows the last batch of a failed watch.
-    pub fn take(&mut self, now: MonoTime, id: WatchId) -> Option<Result<RecordBatch, WatchError>> {
+    pub fn take(&mut self, now: MonoTime, id: WatchId) -> Option<Result<ChangeBatch, WatchError>> {
         self.advance_frontier(id);
         let watch = self.watch(id);
         if !watch.has_batch() {
@@ -233,9 +233,9 @@ impl Machine {
         watch.reported = checkpoint;
         self.schedule_progress(now, id);
         self.update(id);
-        Some(Ok(RecordBatch {
+        Some(Ok(ChangeBatch {
             changes,
-            checkpoint,
+            checkpoint: checkpoint.into(),
             snapshot: false,
         }))
     }

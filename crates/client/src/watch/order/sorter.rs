@@ -20,7 +20,7 @@ use bytes::Bytes;
 use spill::Spill;
 pub(in crate::watch) use spill::{Chunk, ChunkId, SpillJob, Spilled};
 
-use crate::watch::{BATCH_BYTES, ChangeKind, Record, WatchOptions};
+use crate::watch::{BATCH_BYTES, Change, ChangeKind, WatchOptions};
 
 /// The shortest window of a pass: one millisecond.
 const WINDOW_MIN: u64 = 1 << Ts::LOGICAL_BITS;
@@ -42,7 +42,7 @@ enum Place {
 }
 
 impl Position {
-    fn of(change: &Record) -> Position {
+    fn of(change: &Change) -> Position {
         let (commit_ts, start_ts, key) = (change.commit_ts, change.start_ts, change.key.clone());
         let place = if change.kind.is_range() {
             Place::Range(change.kind, key)
@@ -72,7 +72,7 @@ impl Position {
 pub(super) struct TooLarge(pub Ts);
 
 pub(super) struct Sorter {
-    changes: BTreeMap<Position, Record>,
+    changes: BTreeMap<Position, Change>,
     bytes: usize,
     bytes_max: usize,
     /// True if the ceiling may divide a transaction.
@@ -106,7 +106,7 @@ impl Sorter {
     }
 
     /// Adds a change, unless it is a duplicate or outside this pass.
-    pub fn insert(&mut self, change: Record) -> Result<(), TooLarge> {
+    pub fn insert(&mut self, change: Change) -> Result<(), TooLarge> {
         self.add(change);
         self.shrink()
     }
@@ -126,7 +126,7 @@ impl Sorter {
     }
 
     /// Returns true if the buffered parts of a range event cover all of `part`.
-    pub fn covers(&self, part: &Record) -> bool {
+    pub fn covers(&self, part: &Change) -> bool {
         let first = Position {
             commit_ts: part.commit_ts,
             place: Place::Range(part.kind, Bytes::new()),
@@ -185,8 +185,8 @@ impl Sorter {
 
     /// Removes about [`BATCH_BYTES`] of ready changes, in whole commit timestamps, and returns them with their checkpoint.
     /// None of them is above `limit`.
-    pub fn take(&mut self, limit: Option<Ts>) -> (Vec<Record>, Ts) {
-        let (mut taken, mut bytes) = (Vec::<Record>::new(), 0);
+    pub fn take(&mut self, limit: Option<Ts>) -> (Vec<Change>, Ts) {
+        let (mut taken, mut bytes) = (Vec::<Change>::new(), 0);
         let mut end = self.ready_end();
         if let Some(limit) = limit {
             end = end.min(Position::after(limit)).max(self.floor.clone());
@@ -231,7 +231,7 @@ impl Sorter {
     }
 
     /// Adds a change without regard to the memory limit.
-    fn add(&mut self, change: Record) {
+    fn add(&mut self, change: Change) {
         let position = Position::of(&change);
         if !self.is_in_pass(&position) {
             return;
@@ -288,14 +288,14 @@ impl Sorter {
     }
 
     fn lower_ceiling(&mut self, ceiling: Position) {
-        self.bytes -= self.changes.split_off(&ceiling).values().map(Record::size).sum::<usize>();
+        self.bytes -= self.changes.split_off(&ceiling).values().map(Change::size).sum::<usize>();
         self.spill.drop_from(&ceiling);
         self.ceiling = Some(ceiling);
     }
 }
 
 /// Returns true if `next` is a part of the same range event as `last`, and touches or overlaps it.
-fn continues_range(last: &Record, next: &Record) -> bool {
+fn continues_range(last: &Change, next: &Change) -> bool {
     let is_same_event = last.kind.is_range() && (last.kind, last.commit_ts) == (next.kind, next.commit_ts);
     is_same_event && (last.end_key.is_empty() || next.key <= last.end_key)
 }

@@ -24,6 +24,13 @@ impl Machine {
         self.spans.contains_key(&id)
     }
 
+    /// Returns true if the span's watch accepts what TiKV omits, or has ended.
+    pub fn accepts_omissions(&self, id: SpanId) -> bool {
+        self.spans
+            .get(&id)
+            .is_none_or(|span| self.watches[&span.watch].options.accept_omissions)
+    }
+
     /// Returns the region with which a span is registered.
     pub fn region_of(&self, id: SpanId) -> Option<Arc<Region>> {
         self.spans.get(&id)?.region().cloned()

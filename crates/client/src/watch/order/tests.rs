@@ -6,7 +6,7 @@ mod model;
 use proto::metapb;
 
 use super::*;
-use crate::watch::{ChangeKind, Record};
+use crate::watch::{Change, ChangeKind};
 
 const STORE: StoreId = StoreId(1);
 const START: Ts = Ts(10);
@@ -26,24 +26,24 @@ fn region(id: u64, version: u64, store: StoreId) -> Arc<Region> {
     Arc::new(Region::new(meta, None).expect("it has a peer"))
 }
 
-fn put(key: &'static str, ts: u64) -> Record {
-    Record {
+fn put(key: &'static str, ts: u64) -> Change {
+    Change {
         value: "value".into(),
         start_ts: Ts(ts - 1),
-        ..Record::new(ChangeKind::Put, key.into(), Ts(ts))
+        ..Change::new(ChangeKind::Put, key.into(), Ts(ts))
     }
 }
 
-fn delete_range(start: &'static str, end: &'static str, ts: u64) -> Record {
-    Record {
+fn delete_range(start: &'static str, end: &'static str, ts: u64) -> Change {
+    Change {
         end_key: end.into(),
-        ..Record::new(ChangeKind::DeleteRange, start.into(), Ts(ts))
+        ..Change::new(ChangeKind::DeleteRange, start.into(), Ts(ts))
     }
 }
 
-fn prewrite(change: &Record, generation: u64) -> Row {
+fn prewrite(change: &Change, generation: u64) -> Row {
     let commit_ts = Ts(0);
-    let change = Record {
+    let change = Change {
         commit_ts,
         ..change.clone()
     };
@@ -51,11 +51,11 @@ fn prewrite(change: &Record, generation: u64) -> Row {
 }
 
 /// Returns the commit of a long value, or a rollback.
-fn outcome(change: &Record, is_committed: bool) -> Row {
+fn outcome(change: &Change, is_committed: bool) -> Row {
     outcome_with(change, is_committed.then(|| with_value(change, "")))
 }
 
-fn outcome_with(change: &Record, commit: Option<Record>) -> Row {
+fn outcome_with(change: &Change, commit: Option<Change>) -> Row {
     Row::Outcome(Outcome {
         key: change.key.clone(),
         start_ts: change.start_ts,
@@ -63,8 +63,8 @@ fn outcome_with(change: &Record, commit: Option<Record>) -> Row {
     })
 }
 
-fn with_value(change: &Record, value: &'static str) -> Record {
-    Record {
+fn with_value(change: &Change, value: &'static str) -> Change {
+    Change {
         value: value.into(),
         ..change.clone()
     }
@@ -118,7 +118,7 @@ impl Script {
         self.machine.on_rows(span, rows.into_iter().collect(), Ts(0));
     }
 
-    fn commit(&mut self, span: SpanId, changes: &[&Record]) {
+    fn commit(&mut self, span: SpanId, changes: &[&Change]) {
         self.rows(span, changes.iter().map(|change| Row::Committed((*change).clone())));
     }
 
@@ -131,12 +131,12 @@ impl Script {
         self.machine.on_tick(self.now);
     }
 
-    fn take(&mut self) -> Option<Result<RecordBatch, WatchError>> {
+    fn take(&mut self) -> Option<Result<ChangeBatch, WatchError>> {
         self.machine.take(self.now, self.watch)
     }
 
     #[track_caller]
-    fn must_deliver(&mut self, changes: &[&Record], checkpoint: u64) {
+    fn must_deliver(&mut self, changes: &[&Change], checkpoint: u64) {
         let batch = self.take().expect("a batch is ready").expect("the watch has not failed");
         assert_eq!(Vec::from_iter(&batch.changes), changes);
         assert_eq!(batch.checkpoint, Ts(checkpoint));
@@ -285,7 +285,7 @@ fn without_generations_the_last_flush_wins_or_the_change_is_fetched_again() {
     let mut script = Script::new(WatchOptions::default());
     let span = script.locate(1, "").span;
     let (written, overwritten, overtaken) = (put("a", 20), put("b", 20), put("c", 30));
-    let deleted = Record {
+    let deleted = Change {
         kind: ChangeKind::Delete,
         ..with_value(&written, "")
     };

@@ -10,7 +10,7 @@ async fn a_batch_runs_as_a_transaction_and_releases_its_locks() {
         let (fake, client) = start_tikv(options).await;
         let register = || {
             let mutations = vec![Mutation::put("ada", "1"), Mutation::add("users", 1), Mutation::max("top", -3)];
-            client.apply(vec![Check::absent("ada")], mutations)
+            client.try_apply(vec![Check::absent("ada")], mutations)
         };
         let first = register().await.expect("apply");
         assert!(
@@ -37,13 +37,13 @@ async fn what_the_stores_would_misinterpret_is_rejected() {
     let mut txn = client.begin(TxnOptions::default());
     let put = txn.put_with_ttl("a", "v", minute).await;
     assert!(put.is_err_and(|error| error.is_rejection() && error.to_string().contains("TTL")));
-    assert_eq!(txn.commit().await.expect("commit"), None);
-    let with_ttl = client.apply(vec![], vec![Mutation::put("a", "v").with_ttl(minute)]).await;
+    assert_eq!(txn.commit().await.expect_err("a write failed").code(), ErrorCode::Incomplete);
+    let with_ttl = client.try_apply(vec![], vec![Mutation::put("a", "v").with_ttl(minute)]).await;
     assert_eq!(with_ttl.expect_err("no TTL").hint(), Hint::Refused);
 
     must_write(&client, TxnOptions::default(), &[("a", "v")]).await;
     let unchanged = client
-        .apply(vec![Check::commit_ts("a", Ts(0))], vec![Mutation::delete("a")])
+        .try_apply(vec![Check::commit_ts("a", Ts(0))], vec![Mutation::delete("a")])
         .await;
     assert_eq!(unchanged.expect_err("no commit timestamps").hint(), Hint::Refused);
 }
@@ -64,11 +64,17 @@ async fn a_feature_that_tikv_lacks_is_named_and_asks_for_no_upgrade() {
     ] {
         let error = error.expect(feature);
         assert!(
-            error.to_string().ends_with(&format!("only Ferrite supports {feature}")),
+            error.to_string().starts_with(&format!("only Ferrite supports {feature}")),
             "{error}"
         );
-        assert_eq!(error.code(), ErrorCode::Other);
+        assert_eq!(error.code(), ErrorCode::Unsupported);
     }
     assert_eq!(must_get(&client, "a").await, None);
+    let update = client.with_isolation(Isolation::Serializable);
+    let update = update.run(async |txn| {
+        txn.get("a").await?;
+        txn.put("a", "v").await
+    });
+    update.await.expect("its locks cover its reads");
     assert_eq!(fake.level_reads.load(Ordering::SeqCst), 0);
 }

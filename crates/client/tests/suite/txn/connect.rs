@@ -53,7 +53,7 @@ async fn a_client_asks_for_the_level_only_when_it_connects() {
         assert!(!client.pd().is_tikv());
         let run = client.run(async |txn| {
             txn.get("a").await?;
-            txn.put_with_ttl_ms("b", "v", 1500).await
+            txn.put_with_ttl("b", "v", Duration::from_millis(1500)).await
         });
         run.await.expect("commit");
         assert_eq!(fake.level_reads.load(Ordering::SeqCst), 1);

@@ -54,3 +54,24 @@ async fn a_bad_address_is_a_configuration_error_that_quotes_no_key() {
         assert!(!format!("{error:?}").contains("secret"), "{error:?}");
     }
 }
+
+#[tokio::test(crate = "crate::virtual_time")]
+async fn a_run_within_another_fails_and_commits_nothing() {
+    let (_fake, db) = open().await;
+    let outer = db.run(async |_| db.run(async |inner| inner.put("a", "1").await).await);
+    assert_eq!(outer.await.expect_err("it is nested").code(), ErrorCode::Invalid);
+    assert_eq!(db.get("a").await.expect("get"), None);
+}
+
+#[tokio::test(crate = "crate::virtual_time")]
+async fn a_txn_client_is_serializable_by_default() {
+    let (fake, db) = open().await;
+    let client = TxnClient::connect(&[fake.endpoint()], ClientOptions::default())
+        .await
+        .expect("connect");
+    let mut txn = client.begin(TxnOptions::pessimistic());
+    assert_eq!(txn.get("balance").await.expect("get"), None);
+    db.run(async |other| other.put("balance", "50").await).await.expect("deposit");
+    txn.put("balance", "-10").await.expect("put");
+    assert!(txn.commit().await.expect_err("it would lose the deposit").is_conflict());
+}

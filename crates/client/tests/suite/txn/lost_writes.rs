@@ -57,13 +57,12 @@ async fn commit_fails_after_a_write_was_dropped_unpolled() {
 }
 
 #[tokio::test(crate = "crate::virtual_time")]
-async fn repetition_and_savepoint_repair_a_lost_write() {
+async fn a_savepoint_repairs_a_lost_write() {
     let (_fake, client) = start_v1().await;
     let (holder, mut writer) = holder_and_writer(&client, LockWait::Deadline).await;
     let savepoint = writer.savepoint();
     assert!(writer.delete("h").now_or_never().is_none());
     writer.rollback_to(&savepoint);
-    assert!(writer.put("h", "credit").now_or_never().is_none());
     holder.rollback().await.expect("rollback");
     writer.put("h", "credit").await.expect("put");
     writer.commit().await.expect("commit");
@@ -72,12 +71,21 @@ async fn repetition_and_savepoint_repair_a_lost_write() {
 }
 
 #[tokio::test(crate = "crate::virtual_time")]
-async fn commit_succeeds_after_a_rejection() {
+async fn commit_fails_after_a_rejection_that_no_savepoint_undid() {
     let (_fake, client) = start_v1().await;
-    let (_holder, mut writer) = holder_and_writer(&client, LockWait::No).await;
-    assert!(writer.put("h", "credit").await.is_err_and(|error| error.is_rejection()));
-    assert!(writer.insert("a", "again").await.is_err_and(|error| error.is_rejection()));
-    writer.commit().await.expect("commit");
+    for is_undone in [false, true] {
+        let (holder, mut writer) = holder_and_writer(&client, LockWait::No).await;
+        let savepoint = writer.savepoint();
+        assert!(writer.put("h", "credit").await.is_err_and(|error| error.is_rejection()));
+        assert!(writer.insert("a", "again").await.is_err_and(|error| error.is_rejection()));
+        holder.rollback().await.expect("rollback");
+        if is_undone {
+            writer.rollback_to(&savepoint);
+            writer.commit().await.expect("commit");
+        } else {
+            must_abort(&client, writer).await;
+        }
+    }
     client.settled().await;
     assert_eq!(must_get(&client, "a").await, Some("debit".into()));
 }

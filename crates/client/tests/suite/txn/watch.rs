@@ -61,7 +61,7 @@ fn initialized() -> Row {
 
 async fn watch_after_100(client: &TxnClient, range: impl Into<KeyRange>) -> Watch {
     let options = WatchOptions {
-        after: Some(Ts(100)),
+        after: Some(Ts(100).into()),
         ..Default::default()
     };
     client.watch(range, options).await.expect("watch")
@@ -72,7 +72,7 @@ async fn a_follower_sends_its_kind_and_its_name() {
     let (fake, client) = start_v1().await;
     client.watch_as(cdcpb::Follower::Backup);
     let options = WatchOptions {
-        after: Some(Ts(100)),
+        after: Some(Ts(100).into()),
         name: "backup follow".to_owned(),
         ..Default::default()
     };
@@ -109,7 +109,7 @@ async fn a_watch_accepts_an_offered_idle_set_and_follows_it() {
     feed.rows(&request, vec![row(LogType::Committed, b"b", 105)]).await;
     feed.events.send(resolved(110, Some(Vec::new()))).await.expect("send");
     let batch = watch.try_next().await.expect("a batch").expect("the watch is open");
-    assert_eq!((batch.changes.len(), watch.checkpoint()), (1, Ts(110)));
+    assert_eq!((batch.changes.len(), watch.checkpoint().ts), (1, Ts(110)));
 }
 
 #[tokio::test(crate = "crate::virtual_time")]
@@ -154,15 +154,26 @@ async fn watch_of_tikv_joins_both_phases_across_a_leader_change() {
     let [change] = &batch.changes[..] else { panic!("{batch:?}") };
     assert_eq!((&change.key[..], &change.value[..]), (&b"b"[..], &b"value"[..]));
     assert_eq!(
-        (change.start_ts, change.commit_ts, watch.checkpoint()),
+        (change.start_ts, change.commit_ts, watch.checkpoint().ts),
         (Ts(101), Ts(105), Ts(110))
     );
 }
 
 #[tokio::test(crate = "crate::virtual_time")]
-async fn watch_of_tikv_accepts_the_prefix_r_and_empty_rows() {
+async fn watch_of_tikv_needs_an_option_for_the_prefix_r_and_accepts_empty_rows() {
+    let (_fake, client) = start_tikv(ClientOptions::default()).await;
+    for prefix in ["row/", "table/", ""] {
+        let mut watch = watch_after_100(&client, KeyRange::prefix(prefix)).await;
+        let error = watch.try_next().await.expect_err("it could omit changes");
+        assert!(error.to_string().contains("accept-omissions"), "{error}");
+    }
     let (fake, client) = start_tikv(ClientOptions::default()).await;
-    let mut watch = watch_after_100(&client, KeyRange::prefix("row/")).await;
+    let options = WatchOptions {
+        after: Some(Ts(100).into()),
+        accept_omissions: true,
+        ..Default::default()
+    };
+    let mut watch = client.watch(KeyRange::prefix("row/"), options).await.expect("watch");
     let mut feed = fake.next_feed().await;
     let request = feed.request().await;
     let rows = vec![initialized(), Row::default(), row(LogType::Committed, b"row/1", 105)];
@@ -213,10 +224,15 @@ async fn watch_of_tikv_resolves_abandoned_locks() {
 async fn invalid_watches_are_rejected() {
     let (_fake, client) = start_tikv(ClientOptions::default()).await;
     let future = WatchOptions {
-        after: Some(Ts::MAX),
+        after: Some(Ts::MAX.into()),
+        ..Default::default()
+    };
+    let foreign = WatchOptions {
+        after: Some(format!("100@{}", client.pd().cluster_id() + 1).parse().expect("valid")),
         ..Default::default()
     };
     for (range, options, expected) in [
+        (("a".."b").into(), foreign, "belongs to another cluster"),
         (KeyRange::from("b".."a"), WatchOptions::default(), "is empty"),
         (("a".."b").into(), future, "is after the current timestamp"),
     ] {

@@ -462,7 +462,7 @@ fn a_manual_compaction_retires_the_old_key() {
     fixture.reopen().assert_reads();
 }
 
-/// `ferrite ctl compact` takes one step for each region, and no step covers the blob file of a flush.
+/// `ferrite ctl data compact` takes one step for each region, and no step covers the blob file of a flush.
 #[test]
 fn a_manual_compaction_in_steps_replaces_every_blob_file() {
     let fixture = Fixture::loaded();

@@ -60,6 +60,10 @@ async fn a_batch_returns_its_counters_or_the_failed_check() {
 
 #[tokio::test]
 async fn a_failed_check_waits_for_the_memory_to_return_a_large_value() {
+    // All stores of a process share the budget that this exhausts.
+    if testkit::passed_alone() {
+        return;
+    }
     let (client, large) = (clients().remove(0), "x".repeat(2 * SMALL_RESPONSE_BYTES));
     client.must_put(&[("large", large.as_str())], 5, 6).await;
     let mut request = batch_of(&client, 10, &[(Add, "n", 1)]);

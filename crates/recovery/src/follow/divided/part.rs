@@ -8,7 +8,7 @@ use backup::log::name;
 use backup::{Error, Result};
 use base::Ts;
 use bytes::Bytes;
-use client::{Break, ChangeDetails, ChangeKind, Watch};
+use client::{Break, ChangeKind, Watch};
 use futures::StreamExt;
 use proto::ferrite_backup::{LogEvent, LogReport};
 
@@ -26,7 +26,7 @@ pub struct Part<'a> {
 /// A watch, and what it has delivered beyond the end of the last round.
 pub struct Feed {
     watch: Watch,
-    changes: VecDeque<(client::Change, ChangeDetails)>,
+    changes: VecDeque<client::Change>,
     breaks: Vec<Break>,
 }
 
@@ -48,14 +48,14 @@ impl Worker for Part<'_> {
         let (mut uploads, mut meter, mut events) = (Uploads::default(), Meter::default(), Vec::new());
         let (mut buffer, mut buffer_bytes) = (Vec::<Change>::new(), 0);
         loop {
-            let due = feed.changes.partition_point(|(change, _)| change.commit_ts <= until);
-            for (change, details) in feed.changes.drain(..due) {
+            let due = feed.changes.partition_point(|change| change.commit_ts <= until);
+            for change in feed.changes.drain(..due) {
                 if change.kind.is_range() {
                     events.push(range_event(change));
                     continue;
                 }
                 meter.add(&change.key, change.value.len());
-                let change = feeds::stored_change(self.feeds.api, span.family(), change, details);
+                let change = feeds::stored_change(self.feeds.api, span.family(), change);
                 buffer_bytes += change.memory_bytes();
                 buffer.push(change);
             }
@@ -72,7 +72,7 @@ impl Worker for Part<'_> {
             }
             let batch = unless_feed_stalls(feed.watch.next()).await?;
             let changes = batch.expect("a feed ends only after an error")?.changes;
-            feed.changes.extend(changes.into_iter().zip(feed.watch.details().to_vec()));
+            feed.changes.extend(changes);
             feed.breaks.extend_from_slice(feed.watch.breaks());
         }
         let report = LogReport {

@@ -119,7 +119,7 @@ impl Recorder<'_> {
             while watch.checkpoint() < until {
                 let mut changes = watch.next().await.expect("a feed ends only after an error")?.changes;
                 changes.truncate(changes.partition_point(|change| change.commit_ts <= until));
-                self.on_changes(changes, watch.details().to_vec()).await?;
+                self.on_changes(changes).await?;
                 for found in watch.breaks().iter().filter(|found| found.ts <= until) {
                     self.on_break(found);
                 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use base::expiry::Expiry;
 use base::{Ts, lease, runtime};
-use client::{Break, Change, ChangeDetails, ChangeKind, KeyRange, Watch};
+use client::{Break, Change, ChangeKind, KeyRange, Watch};
 use futures::{FutureExt, StreamExt};
 
 use super::backlog::{Backlog, Event};
@@ -79,8 +79,8 @@ impl<'a, H: Host> Applier<'a, H> {
         while let Some(event) = self.backlog.pop(limit) {
             self.earliest = self.earliest.max(event.ts());
             match event {
-                Event::Change(change, _) if change.kind.is_range() => Box::pin(self.apply_range(change)).await?,
-                Event::Change(change, details) => self.apply_key(change, details).await?,
+                Event::Change(change) if change.kind.is_range() => Box::pin(self.apply_range(change)).await?,
+                Event::Change(change) => self.apply_key(change).await?,
                 Event::Break(found) => self.on_break(&found),
             }
         }
@@ -100,7 +100,7 @@ impl<'a, H: Host> Applier<'a, H> {
         let (mut next, mut batches) = (Some(self.feed.next().await), 0);
         while let Some(batch) = next {
             let batch = batch.ok_or(Error::FeedEnded)??;
-            self.backlog.push(batch, self.feed.details(), self.feed.breaks());
+            self.backlog.push(batch, self.feed.breaks());
             batches += 1;
             next = (batches < BATCHES_PER_ROUND)
                 .then(|| self.feed.next().now_or_never())
@@ -109,15 +109,18 @@ impl<'a, H: Host> Applier<'a, H> {
         Ok(())
     }
 
-    async fn apply_key(&mut self, change: Change, details: ChangeDetails) -> Result<()> {
+    async fn apply_key(&mut self, change: Change) -> Result<()> {
         let Change { key, value, .. } = change;
         if self.restoring.contains(&key) {
             return Ok(());
         }
-        let expiry = change.expires_at.filter(|_| self.host.keeps_ttl());
+        let expiry = change
+            .expires_at
+            .filter(|_| self.host.keeps_ttl())
+            .map(|time| Expiry::from(Some(time)).seconds());
         let ttl = expiry.map(|expiry| Duration::from_secs(expiry.saturating_sub(runtime::wall().seconds())));
         // A transactional key keeps its exact expiry, even one that has passed, and the source's sweep deletes it.
-        let expires_at = Expiry::from_ms(details.expires_at_ms.filter(|_| self.host.route().to.is_txn()).unwrap_or(0));
+        let expires_at = Expiry::from(change.expires_at.filter(|_| self.host.route().to.is_txn()));
         if change.kind == ChangeKind::Put && ttl != Some(Duration::ZERO) {
             let record = Record {
                 key,

@@ -3,11 +3,11 @@
 use std::collections::VecDeque;
 
 use base::Ts;
-use client::{Break, Change, ChangeBatch, ChangeDetails};
+use client::{Break, Change, ChangeBatch};
 
 #[derive(Debug)]
 pub(super) enum Event {
-    Change(Change, ChangeDetails),
+    Change(Change),
     Break(Break),
 }
 
@@ -20,7 +20,7 @@ pub(super) struct Backlog {
 impl Event {
     pub fn ts(&self) -> Ts {
         match self {
-            Event::Change(change, _) => change.commit_ts,
+            Event::Change(change) => change.commit_ts,
             Event::Break(found) => found.ts,
         }
     }
@@ -29,7 +29,7 @@ impl Event {
     fn rank(&self) -> u8 {
         match self {
             Event::Break(Break { has_ended: false, .. }) => 0,
-            Event::Change(..) => 1,
+            Event::Change(_) => 1,
             Event::Break(_) => 2,
         }
     }
@@ -47,12 +47,12 @@ impl Backlog {
         self.events.is_empty()
     }
 
-    pub fn push(&mut self, batch: ChangeBatch, details: &[ChangeDetails], breaks: &[Break]) {
-        let changes = std::iter::zip(batch.changes, details).map(|(change, details)| Event::Change(change, *details));
+    pub fn push(&mut self, batch: ChangeBatch, breaks: &[Break]) {
+        let changes = batch.changes.into_iter().map(Event::Change);
         let mut events = Vec::from_iter(changes.chain(breaks.iter().cloned().map(Event::Break)));
         events.sort_by_key(|event| (event.ts(), event.rank()));
         self.events.extend(events);
-        self.checkpoint = batch.checkpoint;
+        self.checkpoint = batch.checkpoint.ts;
     }
 
     /// Returns the next event, unless it is after `limit`.
@@ -78,16 +78,7 @@ mod tests {
 
     #[test]
     fn events_wait_behind_the_limit_and_a_restore_encloses_its_changes() {
-        let change = |ts| Change {
-            kind: ChangeKind::Delete,
-            key: Bytes::new(),
-            end_key: Bytes::new(),
-            value: Bytes::new(),
-            old_value: None,
-            commit_ts: Ts(ts),
-            start_ts: Ts(ts),
-            expires_at: None,
-        };
+        let change = |ts| Change::new(ChangeKind::Delete, Bytes::new(), Ts(ts));
         let restore = |has_ended| Break {
             ts: Ts(20),
             has_ended,
@@ -98,11 +89,11 @@ mod tests {
         };
         let batch = ChangeBatch {
             changes: vec![change(10), change(20)],
-            checkpoint: Ts(20),
+            checkpoint: Ts(20).into(),
             snapshot: false,
         };
         let mut backlog = Backlog::new(Ts(5));
-        backlog.push(batch, &[ChangeDetails::default(); 2], &[restore(false), restore(true)]);
+        backlog.push(batch, &[restore(false), restore(true)]);
         let mut drain = |limit| {
             let events = std::iter::from_fn(|| backlog.pop(Ts(limit)));
             let ranks = Vec::from_iter(events.map(|event| event.rank()));

@@ -7,7 +7,7 @@ use std::convert::Infallible;
 
 use base::{Ts, runtime};
 use bytes::Bytes;
-use client::{AbortKind, KeyRange};
+use client::{ErrorCode, KeyRange};
 use futures::future::try_join_all;
 use prost::Message;
 use proto::ferrite_backup::{StandbyPart, StandbyReport};
@@ -77,7 +77,7 @@ impl<'a> Worker for &'a Part<'a> {
     /// An error that any process would get goes into the report, and the follower deals with it.
     async fn perform(&self, share: &Share<'_>, feed: &mut Option<Self::Feed>) -> Result<Bytes> {
         let is_shared = |error: &Error| match error.root() {
-            Error::Client(error) => matches!(error.abort_kind(), Some(AbortKind::Fenced | AbortKind::BrokenHistory)),
+            Error::Client(error) => matches!(error.last_code(), Some(ErrorCode::Fenced | ErrorCode::BrokenHistory)),
             other => other.needs_copy() || matches!(other, Error::Unready(_)),
         };
         let mut report = StandbyReport::default();

@@ -76,7 +76,7 @@ fn a_subscription_outlasts_a_flashback() {
     let proxy = Proxy::start(&rig::pool(&pd, ""));
     let mut client = ready_client(&proxy);
     assert_eq!(client.ask("SET old 1"), "OK");
-    let before = cluster.ctl_json(&["tso"])[0]["ts"].to_string();
+    let before = cluster.ctl_json(&["debug", "tso"])[0]["ts"].to_string();
     assert_eq!(client.ask("SET new 1"), "OK");
     let mut subscriber = proxy.client();
     assert_eq!(subscriber.ask("SUBSCRIBE news"), "[subscribe news 1]");

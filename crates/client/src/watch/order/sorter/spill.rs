@@ -19,7 +19,7 @@ use std::collections::BTreeMap;
 use base::Ts;
 
 use super::{Position, Sorter, TooLarge};
-use crate::watch::Record;
+use crate::watch::Change;
 
 /// A chunk ends at this size, or at a sixteenth of a small buffer.
 const CHUNK_BYTES_MAX: usize = 256 << 10;
@@ -37,7 +37,7 @@ pub(in crate::watch) struct ChunkId(pub u64);
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(in crate::watch) struct Chunk {
     pub id: ChunkId,
-    pub changes: Vec<Record>,
+    pub changes: Vec<Change>,
 }
 
 /// Work on the file of a watch.
@@ -78,7 +78,7 @@ pub(super) struct Spill {
     /// True if this pass writes no more runs.
     has_stopped: bool,
     /// Chunks of the index that wait for the next job. The shell stops reading from the stores while there are any.
-    unwritten: BTreeMap<ChunkId, Vec<Record>>,
+    unwritten: BTreeMap<ChunkId, Vec<Change>>,
     released: Vec<ChunkId>,
     activity: Activity,
     last_id: u64,
@@ -141,7 +141,7 @@ impl Spill {
         self.index.keys().next().map(|(first, _)| first)
     }
 
-    fn add_run(&mut self, run: impl Iterator<Item = Record>, chunk_bytes: usize) {
+    fn add_run(&mut self, run: impl Iterator<Item = Change>, chunk_bytes: usize) {
         let mut run = run.peekable();
         while let Some(first) = run.next() {
             let (position, entry, mut bytes) = (Position::of(&first), ENTRY_BYTES + first.key.len(), first.size());
@@ -254,7 +254,7 @@ impl Sorter {
     }
 
     /// Removes changes of keys, newest first, until the buffer is half empty or `may_take` returns false.
-    fn take_newest(&mut self, may_take: impl Fn(&Position) -> bool) -> Vec<Record> {
+    fn take_newest(&mut self, may_take: impl Fn(&Position) -> bool) -> Vec<Change> {
         let (mut taken, mut ranges) = (Vec::new(), Vec::new());
         while self.bytes > self.bytes_max / 2
             && let Some(last) = self.changes.last_entry().filter(|last| may_take(last.key()))

@@ -42,7 +42,7 @@ struct Consumer {
     id: WatchId,
     range: KeyRange,
     may_split: bool,
-    delivered: Vec<Record>,
+    delivered: Vec<Change>,
     checkpoint: Ts,
 }
 
@@ -51,7 +51,7 @@ struct Model {
     machine: Machine,
     now: MonoTime,
     ts: Ts,
-    log: Vec<Record>,
+    log: Vec<Change>,
     /// By start key.
     regions: BTreeMap<Bytes, Arc<Region>>,
     last_region_id: u64,
@@ -60,7 +60,7 @@ struct Model {
     lookups: Vec<(SpanId, Bytes)>,
     consumers: Vec<Consumer>,
     /// The locks of the pipelined transaction in flight.
-    flushed: BTreeMap<Bytes, Record>,
+    flushed: BTreeMap<Bytes, Change>,
     disk: Disk,
     /// The number of changes that the scans have read.
     scanned: usize,
@@ -102,7 +102,7 @@ impl Disk {
     }
 }
 
-fn prewrite_row(change: &Record) -> WireRow {
+fn prewrite_row(change: &Change) -> WireRow {
     WireRow {
         r#type: LogType::Prewrite.into(),
         commit_ts: 0,
@@ -110,7 +110,7 @@ fn prewrite_row(change: &Record) -> WireRow {
     }
 }
 
-fn commit_row(change: &Record) -> WireRow {
+fn commit_row(change: &Change) -> WireRow {
     let is_short = change.value.len() <= SHORT_VALUE_MAX;
     WireRow {
         r#type: LogType::Commit.into(),
@@ -202,10 +202,10 @@ impl Model {
         } else {
             ChangeKind::Delete
         };
-        let change = Record {
+        let change = Change {
             value: value.unwrap_or_default().into(),
             start_ts: self.flushed.values().next().map_or(self.ts, |lock| lock.start_ts),
-            ..Record::new(kind, key.clone(), Ts(0))
+            ..Change::new(kind, key.clone(), Ts(0))
         };
         self.publish(&key, &prewrite_row(&change));
         self.flushed.insert(key, change);
@@ -217,7 +217,11 @@ impl Model {
         let (locked, commit_ts) = (self.key(), self.ts);
         self.publish(&locked, &WireRow::default());
         for (key, lock) in std::mem::take(&mut self.flushed) {
-            let change = Record { commit_ts, ..lock };
+            let change = Change {
+                commit_ts,
+                value_ts: commit_ts,
+                ..lock
+            };
             self.publish(&key, &commit_row(&change));
             self.log.push(change);
         }
@@ -226,7 +230,7 @@ impl Model {
     fn commit(&mut self) {
         self.advance_ts();
         let keys: BTreeSet<_> = (0..self.random.random_range(1..=TXN_KEYS_MAX)).map(|_| self.key()).collect();
-        let changes = keys.into_iter().map(|key| Record {
+        let changes = keys.into_iter().map(|key| Change {
             key,
             ..put("", self.ts.0)
         });
@@ -234,7 +238,7 @@ impl Model {
         let is_two_phase = self.random.random_bool(0.5);
         for served in self.served.values() {
             let request = &served.request;
-            let is_served = |change: &&Record| {
+            let is_served = |change: &&Change| {
                 contains(&request.range, &change.key) && request.end_ts.is_none_or(|end_ts| change.commit_ts <= end_ts)
             };
             let changes = changes.iter().filter(is_served);
@@ -341,9 +345,9 @@ impl Model {
         };
         let batch = batch.expect("no watch fails");
         consumer.delivered.extend(batch.changes);
-        consumer.checkpoint = batch.checkpoint;
+        consumer.checkpoint = batch.checkpoint.ts;
         let expected = Vec::from_iter(self.log.iter().filter(|change| contains(&consumer.range, &change.key)));
-        let complete = expected.partition_point(|change| change.commit_ts <= batch.checkpoint);
+        let complete = expected.partition_point(|change| change.commit_ts <= batch.checkpoint.ts);
         let delivered = Vec::from_iter(&consumer.delivered);
         assert!(expected.starts_with(&delivered), "a gap, a duplicate or a wrong order");
         assert!(delivered.len() >= complete, "the checkpoint is ahead of the changes");
@@ -360,7 +364,7 @@ impl Model {
     }
 
     fn register(&mut self, request: Request) {
-        let is_read = |change: &&Record| change.commit_ts > request.checkpoint && contains(&request.range, &change.key);
+        let is_read = |change: &&Change| change.commit_ts > request.checkpoint && contains(&request.range, &change.key);
         let read = Vec::from_iter(self.log.iter().filter(is_read));
         self.scanned += read.len();
         let end_ts = request.end_ts.unwrap_or(Ts::MAX);
