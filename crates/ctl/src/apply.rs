@@ -3,6 +3,7 @@
 //! Each clause is a word and a fixed number of arguments, so a key or a value needs no quoting besides the shell's.
 
 use std::io::Write;
+use std::time::Duration;
 
 use anyhow::{Context, bail};
 use base::Ts;
@@ -20,7 +21,7 @@ Checks, which see the state before the mutations:
   if-exists KEY          the key has a value
   if-absent KEY          the key has none
   if-value KEY VALUE     the key has this value
-  if-commit-ts KEY TS    the key was last written at the timestamp that `get --txn --meta` printed
+  if-commit-ts KEY TS    the key was last written at the timestamp that `get --meta` printed
   if-at-least KEY N      the key is a counter of at least N; an absent key counts as 0
   if-at-most KEY N       the key is a counter of at most N
 
@@ -31,7 +32,7 @@ Mutations, at most one per key:
   min KEY N              lower a counter to N
   max KEY N              raise a counter to N
   ttl SPAN               let the value of the previous mutation expire; an existing counter keeps its expiry
-  ttl-ms N               the same, without rounding the expiry up to a whole second
+  ttl-ms N               the same, in milliseconds
   keep-ttl               let the previous put keep the expiry of an existing key, as a counter does
 
 An absent counter becomes N. Put `--` before the clauses if a key or value starts with a dash.
@@ -60,7 +61,7 @@ struct Batch {
 
 pub async fn run(client: &TxnClient, out: &mut Output<impl Write>, args: &ApplyArgs) -> anyhow::Result<bool> {
     let batch = parse(out.form, &args.words)?;
-    match client.apply(batch.checks, batch.mutations).await? {
+    match client.try_apply(batch.checks, batch.mutations).await? {
         Applied::Committed { commit_ts, counters } => {
             out.card(vec![commit_ts_field(Some(commit_ts)), ("counters", counters.into())])?;
             Ok(true)
@@ -94,7 +95,7 @@ fn parse(form: Form, words: &[String]) -> anyhow::Result<Batch> {
             let previous = previous.with_context(|| format!("`{verb}` must directly follow a put, add, min or max"))?;
             batch.mutations.push(match verb {
                 "ttl" => previous.with_ttl(parse_ttl(&arguments[0])?),
-                "ttl-ms" => previous.with_ttl_ms(integer(verb, &arguments[0])?),
+                "ttl-ms" => previous.with_ttl(Duration::from_millis(integer(verb, &arguments[0])?)),
                 _ => previous.keep_ttl(),
             });
         } else {
@@ -132,8 +133,6 @@ impl Batch {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use super::*;
 
     fn read(form: Form, line: &str) -> anyhow::Result<Batch> {
@@ -159,10 +158,13 @@ mod tests {
                 Mutation::min("f", 0),
             ],
         };
-        assert_eq!(read(Form::Plain, line).expect("valid"), expected);
-        let exact = read(Form::Plain, "if-at-least a -1 if-at-most a 2 put a 1 keep-ttl ttl-ms 5").expect("valid");
+        assert_eq!(read(Form::Escaped, line).expect("valid"), expected);
+        let exact = read(Form::Escaped, "if-at-least a -1 if-at-most a 2 put a 1 keep-ttl ttl-ms 5").expect("valid");
         assert_eq!(exact.checks, [Check::at_least("a", -1), Check::at_most("a", 2)]);
-        assert_eq!(exact.mutations, [Mutation::put("a", "1").keep_ttl().with_ttl_ms(5)]);
+        assert_eq!(
+            exact.mutations,
+            [Mutation::put("a", "1").keep_ttl().with_ttl(Duration::from_millis(5))]
+        );
         let in_hex = read(Form::Hex, "add 61 10").expect("valid");
         assert_eq!(in_hex.mutations, [Mutation::add("a", 10)]);
     }
@@ -182,7 +184,7 @@ mod tests {
             ("put a 1 ttl 5", "expected a duration"),
             ("put a 1 ttl 0", "TTL of zero"),
         ] {
-            let error = read(Form::Plain, line).expect_err(line).to_string();
+            let error = read(Form::Escaped, line).expect_err(line).to_string();
             assert!(error.contains(message), "{line}: {error}");
         }
     }

@@ -50,7 +50,6 @@ enum Action {
     List,
     Advance(advance::AdvanceArgs),
     /// Remove a barrier or service safe point in all keyspaces; exit code 1 if there is none of this name.
-    #[command(alias = "release")]
     Remove {
         name: String,
         /// Confirm that GC may remove the versions that it protects.

@@ -1,4 +1,4 @@
-//! `store`, `region`, `tso`: shows PD's view of the cluster.
+//! `store`, `region`, `debug tso`: shows PD's view of the cluster.
 
 use std::io::Write;
 use std::time::Duration;
@@ -13,8 +13,9 @@ pub use recovery::transfer::api_version;
 use serde_json::{Value, json};
 
 use super::compare;
+use super::kind::KindFlags;
 use super::listing::ListAction;
-use super::output::{Field, Output, precise_time, size};
+use super::output::{Field, Output, cell, precise_time, size};
 use super::text::Form;
 
 const LOOKUPS_AT_ONCE: usize = 32;
@@ -36,9 +37,8 @@ pub struct RegionArgs {
     /// Split at this key and wait for the split. Can be repeated.
     #[arg(long, value_name = "KEY", conflicts_with_all = ["id", "key"])]
     split_at: Vec<String>,
-    /// Keys are transactional, not raw.
-    #[arg(long)]
-    pub txn: bool,
+    #[command(flatten)]
+    kind: KindFlags,
     /// Compare replicas online; exit code 1 if any differs, is corrupt or does not respond.
     #[arg(long, conflicts_with = "split_at")]
     pub compare: bool,
@@ -88,7 +88,7 @@ impl BoundaryStyle {
             key => (key, if has_keyspaces { "no keyspace" } else { "txn" }.to_owned()),
         };
         let space = if key.is_empty() { "" } else { " " };
-        format!("{}{space}({note})", form.key(key).as_str().unwrap_or_default()).into()
+        format!("{}{space}({note})", cell(&form.key(key))).into()
     }
 }
 
@@ -96,19 +96,16 @@ pub async fn stores(client: &RawClient, out: &mut Output<impl Write>) -> anyhow:
     let stores = client.pd().stores(false).await?;
     let (mut rows, summary) = (Vec::with_capacity(stores.len()), summary(client).await);
     for store in &stores {
-        let mut row = store_fields(store, summary.as_ref(), out.is_json());
-        // `--json` leaves out the usage, as it did in earlier releases.
-        if !out.is_json() || out.is_plain_json() {
-            let stats = match store.state() {
-                metapb::StoreState::Tombstone => pdpb::StoreStats::default(),
-                _ => client.pd().store(StoreId(store.id)).await?.1,
-            };
-            row.extend(if out.is_json() {
-                usage_fields(&stats)
-            } else {
-                usage_columns(&stats)
-            });
-        }
+        let mut row = store_fields(store, summary.as_ref());
+        let stats = match store.state() {
+            metapb::StoreState::Tombstone => pdpb::StoreStats::default(),
+            _ => client.pd().store(StoreId(store.id)).await?.1,
+        };
+        row.extend(if out.is_json() {
+            usage_fields(&stats)
+        } else {
+            usage_columns(&stats)
+        });
         rows.push(row);
     }
     out.table(rows)?;
@@ -119,36 +116,42 @@ pub async fn store(client: &RawClient, out: &mut Output<impl Write>, id: u64) ->
     let Some((store, stats)) = found(client.pd().store(StoreId(id)).await)? else {
         return Ok(false);
     };
-    let mut fields = store_fields(&store, summary(client).await.as_ref(), out.is_json());
+    let mut fields = store_fields(&store, summary(client).await.as_ref());
     fields.push(("status_address", text_or_null(&store.status_address)));
     fields.extend(usage_fields(&stats));
     out.card(fields)?;
     Ok(true)
 }
 
-/// Runs `region`. `border` encodes a key as a region boundary.
+/// Runs `region`.
 pub async fn regions(
+    global: &crate::Args,
     client: &RawClient,
     out: &mut Output<impl Write>,
     args: &RegionArgs,
-    boundary: impl Fn(Bytes) -> Bytes,
 ) -> anyhow::Result<bool> {
     args.check()?;
     let style = match out.form {
-        form @ (Form::Plain | Form::Tuple { .. }) if !out.is_json() => BoundaryStyle::Decoded {
+        form if form != Form::Hex && !out.is_json() => BoundaryStyle::Decoded {
             form,
             has_keyspaces: api_version(client.pd()).await?.is_some_and(|api| api == "v2"),
         },
         form => BoundaryStyle::Stored(form),
     };
     if !args.split_at.is_empty() {
-        let boundaries = args.split_at.iter().map(|key| Ok(boundary(out.form.parse_key(key)?)));
+        let keys = args.kind.connect(global).await?;
+        let boundaries = args.split_at.iter().map(|key| Ok(keys.boundary(out.form.parse_key(key)?)));
         let boundaries = boundaries.collect::<anyhow::Result<Vec<_>>>()?;
         return split(client, out, boundaries, style).await;
     }
     let one = match (args.id, &args.key) {
         (Some(id), _) => found(client.pd().region_by_id(RegionId(id)).await)?,
-        (None, Some(key)) => Some(client.pd().region(boundary(out.form.parse_key(key)?)).await?),
+        (None, Some(key)) => Some(
+            client
+                .pd()
+                .region(args.kind.connect(global).await?.boundary(out.form.parse_key(key)?))
+                .await?,
+        ),
         (None, None) => {
             let all = if args.compare { usize::MAX } else { PAGE };
             let limit = args.limit.unwrap_or(all);
@@ -255,36 +258,24 @@ pub fn is_overdue(store: &metapb::Store) -> bool {
     u128::from(WallTime::now().0.saturating_sub(last_heartbeat.0)) >= Timings::DEFAULT.store_down.as_millis()
 }
 
-/// JSON keeps the released values: `silent` and `leaving` as states, and TiKV's version as `version`.
-fn store_fields(store: &metapb::Store, summary: Option<&Summary>, is_json: bool) -> Vec<Field> {
-    let is_overdue = is_overdue(store);
-    let is_down = is_overdue || summary.is_some_and(|summary| summary.health.is_down(&store.address));
+fn store_fields(store: &metapb::Store, summary: Option<&Summary>) -> Vec<Field> {
+    let is_down = is_overdue(store) || summary.is_some_and(|summary| summary.health.is_down(&store.address));
     let state = match store.state() {
         metapb::StoreState::Tombstone => "removed",
-        metapb::StoreState::Offline if is_json => "leaving",
-        metapb::StoreState::Up if is_json && is_overdue => "silent",
-        _ if is_down && !is_json => "down",
+        _ if is_down => "down",
         metapb::StoreState::Offline => "draining",
         metapb::StoreState::Up => "up",
     };
     let (versions, labels): (Vec<_>, Vec<_>) = store.labels.iter().partition(|label| label.key == VERSION_LABEL);
     let labels: Vec<String> = labels.iter().map(|label| format!("{}={}", label.key, label.value)).collect();
     let version = versions.last().map(|label| &label.value);
-    let mut fields = vec![
+    vec![
         ("id", store.id.into()),
         ("state", state.into()),
         ("address", store.address.as_str().into()),
-    ];
-    if is_json {
-        fields.extend([
-            ("version", store.version.as_str().into()),
-            ("ferrite_version", json!(version)),
-        ]);
-    } else {
-        fields.push(("version", json!(version)));
-    }
-    fields.push(("labels", json!(labels)));
-    fields
+        ("version", json!(version)),
+        ("labels", json!(labels)),
+    ]
 }
 
 fn usage_fields(stats: &pdpb::StoreStats) -> [Field; 4] {
@@ -341,7 +332,7 @@ mod tests {
 
     #[test]
     fn boundaries_are_decoded_only_for_people() {
-        let form = Form::Plain;
+        let form = Form::Escaped;
         let decoded = |has_keyspaces, key: &[u8]| BoundaryStyle::Decoded { has_keyspaces, form }.value(key);
         assert_eq!(decoded(false, b"apple"), "apple");
         assert_eq!(decoded(false, &codec::encode_bytes(b"xylophone\n")), r"xylophone\n (txn)");
@@ -353,28 +344,26 @@ mod tests {
     }
 
     #[test]
-    fn json_keeps_the_released_state_and_version_of_a_store() {
+    fn a_store_shows_its_state_and_the_version_of_ferrite() {
         let mut store = metapb::Store {
             version: "8.5.0".into(),
             ..metapb::Store::default()
         };
-        let shown = |store: &metapb::Store, is_json| {
-            let fields = store_fields(store, None, is_json).into_iter();
+        let shown = |store: &metapb::Store| {
+            let fields = store_fields(store, None).into_iter();
             Value::from_iter(
                 fields
                     .filter(|(name, _)| !["id", "address"].contains(name))
                     .map(|(_, value)| value),
             )
         };
-        assert_eq!(shown(&store, false), json!(["down", null, []]));
-        assert_eq!(shown(&store, true), json!(["silent", "8.5.0", null, []]));
+        assert_eq!(shown(&store), json!(["down", null, []]));
         store.set_state(metapb::StoreState::Offline);
         store.last_heartbeat = i64::MAX;
         store.labels.push(metapb::StoreLabel {
             key: VERSION_LABEL.into(),
             value: "0.7.0".into(),
         });
-        assert_eq!(shown(&store, false), json!(["draining", "0.7.0", []]));
-        assert_eq!(shown(&store, true), json!(["leaving", "8.5.0", "0.7.0", []]));
+        assert_eq!(shown(&store), json!(["draining", "0.7.0", []]));
     }
 }

@@ -30,7 +30,6 @@ enum Action {
     /// Stop reporting an unfinished or failed job, or a promotion; exit code 1 if none has this id. Its keys stay as they are.
     ///
     /// The keys of a restore, a flashback or a standby then accept reads and writes again.
-    #[command(visible_alias = "forget")]
     Remove {
         /// The id that `ferrite ctl job` shows.
         #[arg(required_unless_present = "lost", conflicts_with_all = ["lost", "start", "end", "prefix"])]

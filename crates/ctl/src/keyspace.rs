@@ -76,7 +76,6 @@ enum Action {
     /// Serve a disabled keyspace again.
     Enable { name: String },
     /// Remove a disabled keyspace. After a grace period, its data and grants are erased, and its name and id cannot be used again.
-    #[command(alias = "delete")]
     Remove {
         name: String,
         /// Confirm the removal.

@@ -14,7 +14,7 @@ use client::LeaseOptions;
 
 use super::Args;
 use super::output::Output;
-use super::text::{Form, excerpt};
+use super::text::excerpt;
 
 /// The longest time from SIGTERM to SIGKILL.
 const GRACE_MAX: Duration = Duration::from_secs(2);
@@ -82,7 +82,10 @@ pub async fn run(args: &Args, mut out: Output<impl Write>, lock: &LockArgs) -> R
     };
     let variables = [
         ("FERRITE_LOCK_TOKEN", lease.token().0.to_string()),
-        ("FERRITE_LOCK_GUARD", Form::new(args.hex).print(lease.record())),
+        (
+            "FERRITE_LOCK_GUARD",
+            out.form.value(lease.record()).as_str().unwrap_or_default().to_owned(),
+        ),
     ];
     // A lease that cannot be renewed counts as lost while more than this is left of it.
     let grace = GRACE_MAX.min(lock.ttl.0 / 5);

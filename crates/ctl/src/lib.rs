@@ -24,13 +24,13 @@ mod help;
 mod inspect;
 mod jobs;
 mod keyspace;
+mod kind;
 mod lease;
 mod listing;
 mod locks;
 mod member;
 mod new_tenant;
 mod offline;
-mod other_kind;
 mod output;
 mod point_in_time;
 mod profile;
@@ -56,17 +56,18 @@ mod unsafe_recovery;
 mod upgrade;
 mod watch;
 
-use std::io::{self, Write};
+use std::io::{self, IsTerminal, Write};
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use base::{TimeSpan, Timings};
-use bytes::Bytes;
 use client::{Api, ClientOptions, Hint, Identity, Keyspace, RawClient, TlsOptions, TxnClient};
 use futures::FutureExt;
+use futures::future::LocalBoxFuture;
 
+use groups::{DataCommand, DebugCommand, PlacementCommand, SecurityCommand};
 use output::Output;
 use pipe::{IfClosed, Pipe};
 use text::Form;
@@ -78,17 +79,18 @@ pub use offline::{LoadSettings, Settings};
 pub use retire::{remove_host, revoke_host};
 
 const EXAMPLES: &str = r#"Examples:
-  ferrite ctl put --txn greeting 'hello\nworld'    escapes \n \r \t \\ \xNN work in input and output
-  ferrite ctl get --txn greeting                   exit code 1 if not found
-  ferrite ctl scan --txn --prefix user/ --json     at most 100 keys, unless you pass --limit
+  ferrite ctl put greeting hello                   write a key
+  ferrite ctl get greeting                         exit code 1 if not found
+  ferrite ctl scan --prefix user/ --json           list keys and values
   ferrite ctl apply add visits 1                   checks, writes and counters in one atomic step
-  ferrite ctl data import --txn users.csv          load CSV or JSON Lines
+  ferrite ctl data import users.csv                load CSV or JSON Lines
   ferrite ctl status                               the cluster's health
   ferrite ctl backup create --to DIR               an online backup
   ferrite ctl grants add app write --prefix app/   confine a certificate
 
 Conventions:
-  Keys      --txn selects the transactional keys that `open` and HTTP use. Raw keys are separate
+  Keys      those of `open` and HTTP, which are transactional. --raw selects the others
+  Bytes     arguments are literal, and a pipe gets exact bytes, unless you pass --escaped or --hex
   Lists     `store` and `store list` both list, and so do the other nouns
   Removal   `remove` for the objects of a cluster, and `del` for keys
   Ranges    --start KEY and --end KEY, which is exclusive, or --prefix PREFIX
@@ -134,16 +136,15 @@ pub struct Args {
     /// Read and print keys and values as hexadecimal.
     #[arg(long, global = true, help_heading = "Output")]
     pub hex: bool,
+    /// Read and print keys and values with the escapes \n \r \t \\ and \xNN.
+    #[arg(long, global = true, help_heading = "Output")]
+    pub escaped: bool,
     /// Read and print keys as tuples, such as '("user", 42)'.
     #[arg(long, global = true, help_heading = "Output")]
     pub tuple: bool,
-    /// Print JSON, one object per line.
+    /// Print JSON, one object per line. IDs and timestamps are strings, and bytes that are not UTF-8 are {"hex": "..."}.
     #[arg(long, global = true, help_heading = "Output")]
     pub json: bool,
-    /// Print JSON for jq and JavaScript: UTF-8 text is not escaped, other bytes are {"hex": "..."}, and IDs and timestamps
-    /// are strings.
-    #[arg(long, global = true, help_heading = "Output")]
-    pub plain_json: bool,
     /// CA certificate of the cluster (PEM). Enables TLS.
     #[arg(
         long,
@@ -214,59 +215,13 @@ pub enum Command {
     Offline(offline::OfflineArgs),
     Txn(txn::TxnArgs),
     #[command(subcommand)]
-    Data(groups::DataCommand),
+    Data(DataCommand),
     #[command(subcommand)]
-    Placement(groups::PlacementCommand),
+    Placement(PlacementCommand),
     #[command(subcommand)]
-    Security(groups::SecurityCommand),
+    Security(SecurityCommand),
     #[command(subcommand)]
-    Debug(groups::DebugCommand),
-
-    // The spellings of earlier releases.
-    #[command(hide = true)]
-    DelRange(data::DelRangeArgs),
-    #[command(hide = true)]
-    Cas(data::CasArgs),
-    #[command(hide = true)]
-    Import(transfer::import::ImportArgs),
-    #[command(hide = true)]
-    Export(transfer::export::ExportArgs),
-    #[command(hide = true)]
-    Migrate(transfer::migrate::MigrateArgs),
-    #[command(hide = true)]
-    Compact(compact::CompactArgs),
-    #[command(hide = true)]
-    Promote(standby::promote::PromoteArgs),
-    #[command(hide = true)]
-    SwitchOver(standby::switch_over::SwitchOverArgs),
-    #[command(hide = true)]
-    Rule(rule::RuleArgs),
-    #[command(hide = true)]
-    Scheduler(schedule::SchedulerArgs),
-    #[command(hide = true)]
-    Operator(schedule::OperatorArgs),
-    #[command(hide = true)]
-    Hot(schedule::HotArgs),
-    #[command(hide = true)]
-    Grant(tenants::GrantArgs),
-    #[command(hide = true)]
-    Revoke(tenants::RevokeArgs),
-    #[command(hide = true)]
-    Certificates(certificates::CertificatesArgs),
-    #[command(hide = true)]
-    Encryption(encryption::EncryptionArgs),
-    #[command(hide = true)]
-    SupportBundle(support::BundleArgs),
-    #[command(hide = true)]
-    Locks(locks::LocksArgs),
-    /// Show all versions and the lock of a transactional key; exit code 1 if there are none.
-    #[command(hide = true)]
-    Mvcc {
-        key: String,
-    },
-    /// Print a fresh timestamp.
-    #[command(hide = true)]
-    Tso,
+    Debug(DebugCommand),
 }
 
 impl Command {
@@ -286,33 +241,27 @@ impl Command {
             _ => IfClosed::Continue,
         }
     }
+}
 
-    /// Returns true if [`execute_on_txn_keys`] runs the command.
-    fn is_on_txn_keys(&self) -> bool {
-        match self {
-            Command::Get(get) => get.txn,
-            Command::Put(put) => put.txn,
-            Command::Del(del) => del.txn,
-            Command::DelRange(range) => range.txn,
-            Command::Scan(scan) => scan.txn,
-            Command::Apply(_) | Command::Outcome(_) | Command::Txn(_) | Command::Mvcc { .. } | Command::Locks(_) => true,
-            _ => false,
-        }
-    }
-
-    /// Returns true if the command's region boundaries are given as transactional keys.
-    fn names_txn_keys(&self) -> bool {
-        match self {
-            Command::Region(region) => region.txn,
-            Command::Rule(rule) => matches!(&rule.action, Some(rule::RuleAction::Set(set)) if set.txn),
-            _ => false,
-        }
+impl Args {
+    fn form(&self) -> anyhow::Result<Form> {
+        ensure!(
+            !self.hex || !(self.tuple || self.escaped),
+            "--hex cannot be combined with --tuple or --escaped: omit one of them"
+        );
+        Ok(match self {
+            Args { hex: true, .. } => Form::Hex,
+            Args { tuple: true, .. } => Form::Tuple {
+                is_escaped: self.escaped,
+            },
+            Args { escaped: true, .. } => Form::Escaped,
+            _ => Form::Literal,
+        })
     }
 }
 
 /// Runs one command. The exit code is 0 for success and 1 for a negative result. The caller turns an error into 2.
-pub async fn run(mut args: Args, load: LoadSettings) -> anyhow::Result<ExitCode> {
-    args.command = args.command.ungrouped();
+pub async fn run(args: Args, load: LoadSettings) -> anyhow::Result<ExitCode> {
     ensure!(
         args.keyspace.is_none() || !args.command.destroys_across_keyspaces(),
         "nothing was changed: this command affects all keyspaces, and cannot be limited to one; omit --keyspace"
@@ -328,143 +277,105 @@ pub async fn run(mut args: Args, load: LoadSettings) -> anyhow::Result<ExitCode>
 
 async fn execute(args: Args, load: LoadSettings) -> anyhow::Result<ExitCode> {
     let stdout = Pipe(io::stdout(), args.command.if_output_closes());
-    let mut out = Output::new(io::BufWriter::new(stdout), args.json, Form::new(args.hex));
-    if args.tuple {
-        ensure!(!args.hex, "--tuple and --hex cannot be combined: omit one of them");
-        out.form = Form::Tuple { is_utf8: false };
+    let mut out = Output::new(io::BufWriter::new(stdout), args.json, args.form()?);
+    out.is_terminal = io::stdout().is_terminal();
+    if let Command::Lock(lock) = &args.command {
+        return lease::run(&args, out, lock).boxed_local().await.map_err(advise);
     }
-    if args.plain_json {
-        out.use_plain_json();
-    }
-    match &args.command {
-        Command::Import(import) => return finish(transfer::import::run(&args, &mut out, import).boxed_local().await, out),
-        Command::Export(export) => return finish(transfer::export::run(&args, &mut out, export).boxed_local().await, out),
-        Command::Migrate(migrate) => return finish(transfer::migrate::run(&args, &mut out, migrate).boxed_local().await, out),
-        Command::Standby(standby) => return finish(standby::run(&args, &mut out, standby).boxed_local().await, out),
-        Command::Promote(promote) => {
-            return finish(
-                standby::promote::run(&args, &mut out, &promote.forced()).boxed_local().await,
-                out,
-            );
-        }
-        Command::SwitchOver(switch) => {
-            let done = standby::switch_over::run(&args, &mut out, switch);
-            return finish(done.boxed_local().await, out);
-        }
-        Command::Backup(backup) => return finish(backups::backup(&args, &mut out, backup).boxed_local().await, out),
-        Command::Restore(restore) => return finish(backups::restore(&args, &mut out, restore).boxed_local().await, out),
-        Command::Flashback(flashback) => return finish(flashback::run(&args, &mut out, flashback).boxed_local().await, out),
-        Command::Job(job) => return finish(jobs::run(&args, &mut out, job).boxed_local().await, out),
-        Command::Offline(offline) => return finish(offline::run(&mut out, offline, load), out),
-        Command::SupportBundle(bundle) => return finish(support::run(&args, &mut out, bundle).boxed_local().await, out),
-        Command::Certificates(certificates) => {
-            return finish(certificates::run(&args, &mut out, certificates).boxed_local().await, out);
-        }
-        Command::Keyspace(keyspace) => return finish(keyspace::run(&args, &mut out, keyspace).boxed_local().await, out),
-        Command::Tenant(tenant) => return finish(new_tenant::run(&args, &mut out, tenant).boxed_local().await, out),
-        Command::Grant(grant) => return finish(tenants::grant(&args, out.form, grant).boxed_local().await, out),
-        Command::Revoke(revoke) => return finish(tenants::revoke(&args, out.form, revoke).boxed_local().await, out),
-        Command::Grants(grants) => return finish(tenants::grants(&args, &mut out, grants).boxed_local().await, out),
-        Command::Status => return finish(status::run(&args, &mut out).await, out),
-        Command::Encryption(keys) => return finish(encryption::run(&args, &mut out, keys).boxed_local().await, out),
-        Command::SafeToStop(stop) => return finish(safe_to_stop::run(&args, &mut out, stop).boxed_local().await, out),
-        Command::Upgrade(upgrade) => return finish(upgrade::run(&args, &mut out, upgrade).boxed_local().await, out),
-        Command::Lock(lock) => return lease::run(&args, out, lock).boxed_local().await.map_err(advise),
-        Command::Watch(watch) => return finish(watch::run(&args, &mut out, watch).boxed_local().await, out),
-        _ => {}
-    }
-    if args.command.is_on_txn_keys() {
-        return finish(execute_on_txn_keys(&args, &mut out).boxed_local().await, out);
-    }
-    let (client, time) = (connect(&args).await.map_err(advise)?, args.timeout.0);
-    let txn = if args.command.names_txn_keys() {
-        Some(connect_txn(&args).await.map_err(advise)?)
-    } else {
-        None
-    };
-    let boundary = |key: Bytes| match &txn {
-        Some(txn) => txn.border(key),
-        None => client.border(key),
-    };
-    let done = match args.command {
-        Command::Get(ref get) => data::get(&args, &client, &mut out, get).await,
-        Command::Put(put) => data::put(&client, &mut out, &put).await,
-        Command::DelRange(ref range) => data::del_range(&args, &client, &out, range).await,
-        Command::Cas(swap) => data::cas(&client, &mut out, &swap).await,
-        Command::Compact(compact) => compact::run(&client, &mut out, &compact).await,
-        Command::Del(ref del) => data::del(&args, &client, &mut out, del).await,
-        Command::Scan(ref scan) => data::scan(&args, &client, &mut out, scan).await,
-        Command::Import(_)
-        | Command::Export(_)
-        | Command::Migrate(_)
-        | Command::Standby(_)
-        | Command::Promote(_)
-        | Command::SwitchOver(_)
-        | Command::Backup(_)
-        | Command::Restore(_)
-        | Command::Flashback(_)
-        | Command::Job(_) => {
-            unreachable!("transfers connect by themselves")
-        }
-        Command::Store(store) => match (store.change()?, store.id) {
-            (Some(change), _) => {
-                if let Some(schedule::StoreAction::Remove { id, .. }) = store.action {
-                    store_removal::check(&client, id).boxed_local().await?;
-                }
-                schedule::change(&client, change, time).await
-            }
-            (None, Some(id)) => inspect::store(&client, &mut out, id).await,
-            (None, None) => inspect::stores(&client, &mut out).await,
-        },
-        Command::Scheduler(scheduler) => schedule::scheduler(&client, &mut out, &scheduler, time).await,
-        Command::Operator(operator) => schedule::operator(&client, &mut out, &operator).await,
-        Command::Rule(rule) => rule::run(&client, &mut out, &rule, boundary, time).await,
-        Command::Hot(hot) => schedule::hot(&client, &mut out, &hot).await,
-        Command::Region(region) => inspect::regions(&client, &mut out, &region, boundary).await,
-        Command::Member(member) => member::run(&client, &mut out, &member, time).await,
-        Command::Keyspace(_) | Command::Grant(_) | Command::Revoke(_) | Command::Grants(_) => unreachable!("served above"),
-        Command::Feed(feed) => feed::run(&client, &mut out, &feed).boxed_local().await,
-        Command::Gc(ref gc) => gc::run(&args, &client, &mut out, gc).boxed_local().await,
-        Command::UnsafeRecover(rescue) => unsafe_recovery::run(&client, &mut out, &rescue, time).await,
-        Command::Status | Command::SafeToStop(_) | Command::Encryption(_) => unreachable!("served above, without a client"),
-        Command::Data(_) | Command::Placement(_) | Command::Security(_) | Command::Debug(_) => unreachable!("it is ungrouped"),
-        Command::Tso => inspect::tso(&client, &mut out).await,
-        Command::Txn(_)
-        | Command::Apply(_)
-        | Command::Outcome(_)
-        | Command::Mvcc { .. }
-        | Command::Locks(_)
-        | Command::Lock(_)
-        | Command::Watch(_)
-        | Command::Upgrade(_)
-        | Command::Offline(_)
-        | Command::Certificates(_)
-        | Command::Tenant(_)
-        | Command::SupportBundle(_) => {
-            unreachable!("served above, by a client of its own or by none")
-        }
-    };
+    let done = dispatch(&args, &mut out, load).await;
     finish(done, out)
 }
 
-async fn execute_on_txn_keys(args: &Args, out: &mut Output<impl Write>) -> anyhow::Result<bool> {
-    let (client, timeout) = (connect_txn(args).await?, args.timeout.0);
-    let done = match &args.command {
-        Command::Get(get) => txn_data::get(args, &client, out, get).await,
-        Command::Put(put) => txn_data::put(&client, out, put).await,
-        Command::Del(del) => txn_data::del(args, &client, out, del).await,
-        Command::DelRange(range) => txn_data::del_range(args, &client, out, range).await,
-        Command::Scan(scan) => txn_data::scan(args, &client, out, scan).await,
-        Command::Apply(batch) => apply::run(&client, out, batch).await,
-        Command::Outcome(outcome) => txn_data::outcome(&client, out, outcome).await,
-        Command::Txn(script) => txn::run(&client, out, script, timeout).await,
-        Command::Mvcc { key } => locks::mvcc(&client, out, key).await,
-        Command::Locks(locks) => locks::locks(&client, out, locks).await,
-        _ => unreachable!("the command is on transactional keys"),
-    };
-    // The client removes locks in the background, also after a failed commit. Exiting now would leave them behind.
-    client.settled().await;
-    done
+/// Each command has its own future, because the largest would otherwise set the size of all.
+fn dispatch<'a>(args: &'a Args, out: &'a mut Output<impl Write>, load: LoadSettings) -> LocalBoxFuture<'a, anyhow::Result<bool>> {
+    let time = args.timeout.0;
+    match &args.command {
+        Command::Get(get) => get.run(args, out).boxed_local(),
+        Command::Put(put) => put.run(args, out).boxed_local(),
+        Command::Del(del) => del.run(args, out).boxed_local(),
+        Command::Scan(scan) => scan.run(args, out).boxed_local(),
+        Command::Apply(batch) => with_txn(args, async move |client| apply::run(client, out, batch).await),
+        Command::Outcome(outcome) => with_txn(args, async move |client| txn_data::outcome(client, out, outcome).await),
+        Command::Txn(script) => with_txn(args, async move |client| txn::run(client, out, script, time).await),
+        Command::Lock(_) => unreachable!("it has the exit code of its child"),
+        Command::Watch(watch) => watch::run(args, out, watch).boxed_local(),
+        Command::Feed(feed) => with_raw(args, async move |client| feed::run(client, out, feed).await),
+        Command::Data(DataCommand::Import(import)) => transfer::import::run(args, out, import).boxed_local(),
+        Command::Data(DataCommand::Export(export)) => transfer::export::run(args, out, export).boxed_local(),
+        Command::Data(DataCommand::Migrate(migrate)) => transfer::migrate::run(args, out, migrate).boxed_local(),
+        Command::Data(DataCommand::Compact(stores)) => {
+            with_raw(args, async move |client| compact::run(client, out, stores).await)
+        }
+        Command::Status => status::run(args, out).boxed_local(),
+        Command::Store(store) => with_raw(args, async move |client| run_store(client, out, store, time).await),
+        Command::Member(member) => with_raw(args, async move |client| member::run(client, out, member, time).await),
+        Command::Region(region) => with_raw(args, async move |client| inspect::regions(args, client, out, region).await),
+        Command::Placement(placement) => with_raw(args, async move |client| match placement {
+            PlacementCommand::Rule(rule) => rule::run(args, client, out, rule).await,
+            PlacementCommand::Scheduler(scheduler) => schedule::scheduler(client, out, scheduler, time).await,
+            PlacementCommand::Operator(operator) => schedule::operator(client, out, operator).await,
+            PlacementCommand::Hot(hot) => schedule::hot(client, out, hot).await,
+        }),
+        Command::SafeToStop(stop) => safe_to_stop::run(args, out, stop).boxed_local(),
+        Command::Upgrade(upgrade) => upgrade::run(args, out, upgrade).boxed_local(),
+        Command::Gc(gc) => with_raw(args, async move |client| gc::run(args, client, out, gc).await),
+        Command::Backup(backup) => backups::backup(args, out, backup).boxed_local(),
+        Command::Restore(restore) => backups::restore(args, out, restore).boxed_local(),
+        Command::Flashback(flashback) => flashback::run(args, out, flashback).boxed_local(),
+        Command::Standby(standby) => standby::run(args, out, standby).boxed_local(),
+        Command::Job(job) => jobs::run(args, out, job).boxed_local(),
+        Command::Tenant(tenant) => new_tenant::run(args, out, tenant).boxed_local(),
+        Command::Keyspace(keyspace) => keyspace::run(args, out, keyspace).boxed_local(),
+        Command::Grants(grants) => tenants::grants(args, out, grants).boxed_local(),
+        Command::Security(SecurityCommand::Certificates(names)) => certificates::run(args, out, names).boxed_local(),
+        Command::Security(SecurityCommand::Encryption(keys)) => encryption::run(args, out, keys).boxed_local(),
+        Command::Debug(DebugCommand::SupportBundle(bundle)) => support::run(args, out, bundle).boxed_local(),
+        Command::Debug(DebugCommand::Locks(locks)) => with_txn(args, async move |client| locks::locks(client, out, locks).await),
+        Command::Debug(DebugCommand::Mvcc { key }) => with_txn(args, async move |client| locks::mvcc(client, out, key).await),
+        Command::Debug(DebugCommand::Tso) => with_raw(args, async move |client| inspect::tso(client, out).await),
+        Command::UnsafeRecover(rescue) => with_raw(args, async move |client| {
+            unsafe_recovery::run(client, out, rescue, time).await
+        }),
+        Command::Offline(offline) => std::future::ready(offline::run(out, offline, load)).boxed_local(),
+    }
+}
+
+fn with_raw<'a>(
+    args: &'a Args,
+    run: impl AsyncFnOnce(&RawClient) -> anyhow::Result<bool> + 'a,
+) -> LocalBoxFuture<'a, anyhow::Result<bool>> {
+    Box::pin(async move { run(&connect(args).await?).await })
+}
+
+fn with_txn<'a>(
+    args: &'a Args,
+    run: impl AsyncFnOnce(&TxnClient) -> anyhow::Result<bool> + 'a,
+) -> LocalBoxFuture<'a, anyhow::Result<bool>> {
+    Box::pin(async move {
+        let client = connect_txn(args).await?;
+        let done = run(&client).await;
+        // The client removes locks in the background, also after a failed commit. Exiting now would leave them behind.
+        client.settled().await;
+        done
+    })
+}
+
+async fn run_store(
+    client: &RawClient,
+    out: &mut Output<impl Write>,
+    store: &schedule::StoreArgs,
+    time: Duration,
+) -> anyhow::Result<bool> {
+    match (store.change()?, store.id) {
+        (Some(change), _) => {
+            if let Some(schedule::StoreAction::Remove { id, .. }) = store.action {
+                store_removal::check(client, id).boxed_local().await?;
+            }
+            schedule::change(client, change, time).await
+        }
+        (None, Some(id)) => inspect::store(client, out, id).await,
+        (None, None) => inspect::stores(client, out).await,
+    }
 }
 
 /// Flushes the output and returns the exit code.
@@ -542,7 +453,7 @@ async fn connect_txn(args: &Args) -> anyhow::Result<TxnClient> {
 
 /// Adds advice to an error that does not include any.
 fn advise(error: anyhow::Error) -> anyhow::Error {
-    use client::AbortKind::{ApiVersionMismatch, MissingKeyspace, NoGrant};
+    use client::ErrorCode::{ApiVersionMismatch, MissingKeyspace, NoGrant};
     let Some(failed) = client_error(&error) else {
         return error;
     };
@@ -558,10 +469,10 @@ fn advise(error: anyhow::Error) -> anyhow::Error {
         (client::Error::Tls { .. } | client::Error::Certificates(_), _) => {
             error.context("check --ca-path, --cert-path and --key-path")
         }
-        _ if matches!(failed.abort_kind(), Some(ApiVersionMismatch | MissingKeyspace)) => {
+        _ if matches!(failed.last_code(), Some(ApiVersionMismatch | MissingKeyspace)) => {
             error.context("API V2 requires a keyspace, such as `--keyspace DEFAULT`, and API V1 has none")
         }
-        _ if failed.abort_kind() == Some(NoGrant) => error.context("check the certificate's grants, and --keyspace on API V2"),
+        _ if failed.last_code() == Some(NoGrant) => error.context("check the certificate's grants, and --keyspace on API V2"),
         (_, Hint::Retry) => error.context("the request timed out; check `ferrite ctl store`, or raise --timeout"),
         (_, Hint::Configuration) => error.context("check --pd-addr and --keyspace"),
         (_, Hint::RetryTransaction) => error.context("nothing was committed; retry the transaction"),

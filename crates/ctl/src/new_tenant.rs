@@ -37,7 +37,7 @@ Examples:
   ferrite ctl tenant create shop                      the keyspace shop, and shop.profile
   ferrite ctl tenant create worker --keyspace shop    a second application in that keyspace
   ferrite ctl tenant replace shop                     a new shop.profile, after a leak
-  ferrite ctl --profile shop.profile put --txn greeting hello
+  ferrite ctl --profile shop.profile put greeting hello
 
 The first grant of a cluster locks out the applications that have none. See docs/operate/tenants.md.";
 

@@ -1,12 +1,13 @@
 //! Formats results as a table for people, or as one JSON object per line.
 
+use std::borrow::Cow;
 use std::io::{self, Write};
 
 use base::WallTime;
 pub use base::size::rounded as size;
 use serde_json::{Map, Value};
 
-use super::text::Form;
+use super::text::{Form, readable};
 
 /// A named value of a row. The name is the column header and the JSON key.
 pub type Field = (&'static str, Value);
@@ -23,8 +24,8 @@ const ID_FIELDS: &[&str] = &[
 pub struct Output<W> {
     to: W,
     json: bool,
-    /// IDs and timestamps are JSON strings.
-    plain_json: bool,
+    /// A person reads it, so rows do not have their exact bytes.
+    pub is_terminal: bool,
     /// How keys and values are written.
     pub form: Form,
 }
@@ -34,27 +35,17 @@ impl<W: Write> Output<W> {
         Output {
             to,
             json,
-            plain_json: false,
+            is_terminal: false,
             form,
         }
     }
 
-    /// Switches to the format of `--plain-json`.
-    pub fn use_plain_json(&mut self) {
-        (self.json, self.plain_json) = (true, true);
-        self.form = match self.form {
-            Form::Plain | Form::Utf8 => Form::Utf8,
-            Form::Tuple { .. } => Form::Tuple { is_utf8: true },
-            Form::Hex => Form::Hex,
-        };
+    pub fn use_json(&mut self) {
+        self.json = true;
     }
 
     pub fn is_json(&self) -> bool {
         self.json
-    }
-
-    pub fn is_plain_json(&self) -> bool {
-        self.plain_json
     }
 
     /// Returns an output of the same format that writes to `to`.
@@ -62,25 +53,35 @@ impl<W: Write> Output<W> {
         Output {
             to,
             json: self.json,
-            plain_json: self.plain_json,
+            is_terminal: self.is_terminal,
             form: self.form,
         }
     }
 
-    /// Prints one row immediately, as tab-separated fields or as an object.
+    /// Prints one row immediately, as an object or as tab-separated fields. A pipe gets the exact bytes of those.
     pub fn row(&mut self, mut fields: Vec<Field>) -> io::Result<()> {
-        if self.plain_json {
+        if self.json {
             fields.iter_mut().for_each(|(name, value)| quote_ids(name, value));
+            let object = Map::from_iter(fields.into_iter().map(|(name, value)| (name.to_owned(), value)));
+            return writeln!(self.to, "{}", Value::Object(object));
         }
-        let line = if self.json {
-            Value::Object(Map::from_iter(
-                fields.into_iter().map(|(name, value)| (name.to_owned(), value)),
-            ))
-            .to_string()
-        } else {
-            fields.iter().map(|(_, value)| cell(value)).collect::<Vec<_>>().join("\t")
-        };
-        writeln!(self.to, "{line}")
+        let cells = fields.iter().map(|(_, value)| {
+            if self.is_terminal {
+                cell(value).into_bytes().into()
+            } else {
+                exact(value)
+            }
+        });
+        self.to.write_all(&Vec::from_iter(cells).join(&b'\t'))?;
+        writeln!(self.to)
+    }
+
+    /// Prints the only result of a command. A pipe gets a literal value without a line break after it.
+    pub fn value(&mut self, value: &[u8]) -> io::Result<()> {
+        if !self.json && !self.is_terminal && matches!(self.form, Form::Literal | Form::Tuple { is_escaped: false }) {
+            return self.to.write_all(value);
+        }
+        self.row(vec![("value", self.form.value(value))])
     }
 
     /// Prints rows that have the same columns. Text output has a header and is aligned.
@@ -92,7 +93,7 @@ impl<W: Write> Output<W> {
         let head: Vec<String> = first.iter().map(|(name, _)| name.to_uppercase()).collect();
         let cells = rows.iter().map(|row| row.iter().map(|(_, value)| cell(value)).collect());
         let lines: Vec<Vec<String>> = std::iter::once(head).chain(cells).collect();
-        let width = |column: usize| lines.iter().map(|line| line[column].len()).max().unwrap_or(0);
+        let width = |column: usize| lines.iter().map(|line| line[column].chars().count()).max().unwrap_or(0);
         let widths: Vec<usize> = (0..first.len()).map(width).collect();
         for line in &lines {
             let padded = line
@@ -158,13 +159,20 @@ fn quote_ids(name: &str, value: &mut Value) {
     }
 }
 
-/// Formats a value for text output: strings without quotes, lists separated by commas, and `-` for nothing.
-fn cell(value: &Value) -> String {
+/// Formats a value for people: strings without quotes, lists separated by commas, and `-` for nothing.
+pub fn cell(value: &Value) -> String {
+    readable(&exact(value))
+}
+
+fn exact(value: &Value) -> Cow<'_, [u8]> {
     match value {
-        Value::Null => "-".into(),
-        Value::String(text) => text.clone(),
-        Value::Array(values) if values.is_empty() => "-".into(),
-        Value::Array(values) => values.iter().map(cell).collect::<Vec<_>>().join(","),
-        other => other.to_string(),
+        Value::Null => b"-".into(),
+        Value::String(text) => text.as_bytes().into(),
+        Value::Array(values) if values.is_empty() => b"-".into(),
+        Value::Array(values) => Vec::from_iter(values.iter().map(exact)).join(&b',').into(),
+        other => {
+            let bytes = other["hex"].as_str().and_then(|digits| hex::decode(digits).ok());
+            bytes.unwrap_or_else(|| other.to_string().into()).into()
+        }
     }
 }

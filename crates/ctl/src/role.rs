@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use client::{AbortKind, Api, Keyspace};
+use client::{Api, ErrorCode, Keyspace};
 use pd::role::Entry;
 use recovery::{Site, lease};
 
@@ -10,7 +10,7 @@ const TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Adds to a store's rejection of fenced keys, because only PD knows the primary.
 pub async fn explain(site: &Site, error: anyhow::Error) -> anyhow::Error {
-    if crate::client_error(&error).is_none_or(|cause| cause.abort_kind() != Some(AbortKind::Fenced)) {
+    if crate::client_error(&error).is_none_or(|cause| cause.last_code() != Some(ErrorCode::Fenced)) {
         return error;
     }
     match find(site).await {

@@ -1,18 +1,18 @@
-//! `rule`: manages placement rules, which set the number, role and location of the replicas of a key range.
+//! `placement rule`: manages placement rules, which set the number, role and location of the replicas of a key range.
 
 use std::io::Write;
-use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use bytes::Bytes;
-use client::RawClient;
+use client::{KeyRange, RawClient};
 use pd::rules::{RuleSet, default_rule};
 use proto::ferrite_pd::label_constraint::Op;
 use proto::ferrite_pd::placement_rule::Role;
 use proto::ferrite_pd::schedule::Kind;
-use proto::ferrite_pd::{CheckRulesRequest, LabelConstraint, PlacementRule, RuleName};
+use proto::ferrite_pd::{CheckRulesRequest, LabelConstraint, PlacementRule, RuleBatch, RuleChange, RuleName, rule_change};
 use serde_json::{Value, json};
 
+use super::kind::{self, KindFlags};
 use super::output::Output;
 use super::range::RangeFlags;
 use super::schedule::{asked, change, settings};
@@ -21,6 +21,9 @@ use super::text::Form;
 /// The number of regions checked per request, and the most violations that are printed.
 const REGIONS_PER_REQUEST: u32 = 5000;
 const FAULTS_MAX: usize = 1000;
+
+/// A rule for both kinds of keys is two rules in PD. The one for raw keys has this after its ID.
+const RAW_SUFFIX: &str = ":raw";
 
 const EXAMPLES: &str = "\
 Examples:
@@ -66,6 +69,8 @@ pub enum RuleAction {
 }
 
 /// Create or replace a rule.
+///
+/// A range has its transactional and its raw keys. Where those are apart, the list shows a second rule, GROUP/ID:raw.
 #[derive(Debug, clap::Args)]
 pub struct SetArgs {
     /// Group and id, separated by `/`.
@@ -78,9 +83,8 @@ pub struct SetArgs {
     count: u32,
     #[command(flatten)]
     keys: RangeFlags,
-    /// Keys are transactional, not raw.
-    #[arg(long)]
-    pub txn: bool,
+    #[command(flatten)]
+    kind: KindFlags,
     /// Label constraint: `zone=z1,z2` (one of), `zone!=z1` (none of), `zone` (exists) or `!zone` (absent). Can be repeated.
     #[arg(long = "constraint", value_name = "LABEL", value_parser = constraint, allow_hyphen_values = true)]
     constraints: Vec<LabelConstraint>,
@@ -154,44 +158,75 @@ fn name(text: &str) -> anyhow::Result<(String, String)> {
     Ok((group.to_owned(), id.to_owned()))
 }
 
-/// Runs `rule`. `border` encodes a key as a region boundary, and `time` is the timeout of a change.
 pub async fn run(
+    global: &crate::Args,
     client: &RawClient,
     out: &mut Output<impl Write>,
     args: &RuleArgs,
-    boundary: impl Fn(Bytes) -> Bytes,
-    time: Duration,
 ) -> anyhow::Result<bool> {
     match args.action.as_ref().unwrap_or(&RuleAction::List) {
         RuleAction::List => list(client, out).await,
         RuleAction::Set(args) => {
-            let new = rule(out.form, args, boundary)?;
-            if !args.yes {
-                check_replicas(client, out.form, &args.name, Some(&new)).await?;
-            }
-            change(client, Kind::PutRule(new), time).await
+            let ranges = ranges(global, client, out.form, args).await?;
+            let new = ranges
+                .into_iter()
+                .zip(["", RAW_SUFFIX])
+                .map(|(range, suffix)| rule(args, range, suffix));
+            replace(global, client, out.form, &args.name, new.collect::<Result<_, _>>()?, args.yes).await
         }
-        RuleAction::Remove { name: text, yes } => {
-            let (group, id) = name(text)?;
-            if !yes {
-                check_replicas(client, out.form, text, None).await?;
-            }
-            change(client, Kind::DropRule(RuleName { group, id }), time).await
-        }
+        RuleAction::Remove { name, yes } => replace(global, client, out.form, name, Vec::new(), *yes).await,
         RuleAction::Check { strict } => check(client, out, *strict).await,
     }
 }
 
-/// Fails if replacing the rule `name` with `new` would leave regions with fewer voters than now and than the default. PD
+/// Replaces the rule `text` and its rule for raw keys with `new`.
+async fn replace(
+    global: &crate::Args,
+    client: &RawClient,
+    form: Form,
+    text: &str,
+    new: Vec<PlacementRule>,
+    yes: bool,
+) -> anyhow::Result<bool> {
+    let ((group, id), rules) = (name(text)?, settings(client).await?.rules);
+    let names = [text.to_owned(), format!("{text}{RAW_SUFFIX}")];
+    let has_raw_rule = rules.iter().any(|rule| name_of(rule) == names[1]);
+    if !yes {
+        check_replicas(rules, form, &names, &new)?;
+    }
+    let kind = match &new[..] {
+        [] if !has_raw_rule => Kind::DropRule(RuleName { group, id }),
+        [rule] if !has_raw_rule => Kind::PutRule(rule.clone()),
+        _ => {
+            let old = [format!("{id}{RAW_SUFFIX}"), id].map(|id| {
+                rule_change::Kind::Delete(RuleName {
+                    group: group.clone(),
+                    id,
+                })
+            });
+            let changes = old.into_iter().chain(new.into_iter().map(rule_change::Kind::Put));
+            let changes = changes.map(|kind| RuleChange { kind: Some(kind) }).collect();
+            Kind::RuleBatch(RuleBatch {
+                changes,
+                replace_all: false,
+            })
+        }
+    };
+    change(client, kind, global.timeout.0).await
+}
+
+fn name_of(rule: &PlacementRule) -> String {
+    format!("{}/{}", rule.group, rule.id)
+}
+
+/// Fails if replacing the rules `names` with `new` would leave regions with fewer voters than now and than the default. PD
 /// deletes the surplus replicas at once, even if the next command requires them again.
-async fn check_replicas(client: &RawClient, form: Form, name: &str, new: Option<&PlacementRule>) -> anyhow::Result<()> {
-    let name_of = |rule: &PlacementRule| format!("{}/{}", rule.group, rule.id);
-    let mut rules = settings(client).await?.rules;
+fn check_replicas(mut rules: Vec<PlacementRule>, form: Form, names: &[String], new: &[PlacementRule]) -> anyhow::Result<()> {
     let default = rules.iter().find(|rule| name_of(rule) == name_of(&default_rule(1)));
     let wanted = default.map_or(1, |rule| rule.count);
     let before = RuleSet::compile(rules.iter(), wanted)?;
-    rules.retain(|rule| name_of(rule) != name);
-    rules.extend(new.cloned());
+    rules.retain(|rule| !names.contains(&name_of(rule)));
+    rules.extend_from_slice(new);
     match RuleSet::compile(rules.iter(), wanted)?.first_with_fewer_voters(wanted as usize, &before) {
         None => Ok(()),
         Some((key, then, now)) => bail!(
@@ -213,14 +248,63 @@ fn boundaries(form: Form, keys: &RangeFlags, boundary: impl Fn(Bytes) -> Bytes) 
     Ok((start.unwrap_or_default(), end.unwrap_or_default()))
 }
 
-fn rule(form: Form, args: &SetArgs, boundary: impl Fn(Bytes) -> Bytes) -> anyhow::Result<PlacementRule> {
-    let (start_key, end_key) = boundaries(form, &args.keys, boundary)?;
+/// Returns the region boundaries of each kind of keys that the rule is for.
+async fn ranges(global: &crate::Args, client: &RawClient, form: Form, args: &SetArgs) -> anyhow::Result<Vec<KeyRange>> {
+    let RangeFlags { start, end, prefix } = &args.keys;
+    if start.is_none() && end.is_none() && prefix.is_none() {
+        return Ok(vec![KeyRange::default()]);
+    }
+    let kinds = args.kind.kinds(client.pd(), global.keyspace.is_some()).await?;
+    if kinds.len() > 1 && crate::inspect::api_version(client.pd()).await?.is_some_and(|api| api == "v2") {
+        ensure!(
+            global.keyspace.is_some(),
+            "on API V2, the keys of applications are in a keyspace: pass --keyspace, or --txn for TiDB's"
+        );
+        ensure!(
+            prefix.is_some() || (start.is_some() && end.as_ref().is_some_and(|end| !end.is_empty())),
+            "an open bound reaches past the keyspace: give both bounds, or pass --txn or --raw"
+        );
+    }
+    let (txn, mut ranges) = (crate::connect_txn(global).await?, Vec::new());
+    for kind in kinds {
+        let boundary = |key| {
+            if kind == kind::Kind::Txn {
+                txn.border(key)
+            } else {
+                client.border(key)
+            }
+        };
+        let (start, end) = boundaries(form, &args.keys, boundary)?;
+        ranges.push(KeyRange { start, end });
+    }
+    Ok(merge_overlap(ranges))
+}
+
+/// On API V1, both kinds of keys can share regions. Two rules would add up their replicas there.
+fn merge_overlap(ranges: Vec<KeyRange>) -> Vec<KeyRange> {
+    match &ranges[..] {
+        [a, b] if a.contains(&b.start) || b.contains(&a.start) => {
+            let end = if a.end.is_empty() || b.end.is_empty() {
+                Bytes::new()
+            } else {
+                (&a.end).max(&b.end).clone()
+            };
+            vec![KeyRange {
+                start: (&a.start).min(&b.start).clone(),
+                end,
+            }]
+        }
+        _ => ranges,
+    }
+}
+
+fn rule(args: &SetArgs, range: KeyRange, suffix: &str) -> anyhow::Result<PlacementRule> {
     let (group, id) = name(&args.name)?;
     Ok(PlacementRule {
         group,
-        id,
-        start_key,
-        end_key,
+        id: id + suffix,
+        start_key: range.start,
+        end_key: range.end,
         role: args.role.role() as i32,
         count: args.count,
         constraints: args.constraints.clone(),
@@ -307,7 +391,7 @@ mod tests {
         let read = |flags: [Option<&str>; 3]| {
             let [start, end, prefix] = flags.map(|flag| flag.map(String::from));
             let in_keyspace = |key: Bytes| Bytes::from([&b"r/"[..], &key[..]].concat());
-            boundaries(Form::Plain, &RangeFlags { start, end, prefix }, in_keyspace).ok()
+            boundaries(Form::Escaped, &RangeFlags { start, end, prefix }, in_keyspace).ok()
         };
         let bounds = |start: &'static str, end: &'static str| Some((Bytes::from(start), Bytes::from(end)));
         assert_eq!(read([None, None, None]), bounds("", ""));
@@ -315,6 +399,20 @@ mod tests {
         assert_eq!(read([None, Some("b"), None]), bounds("", "r/b"));
         assert_eq!(read([None, None, Some("app:")]), bounds("r/app:", "r/app;"));
         assert_eq!(read([None, None, Some("")]), None);
+    }
+
+    #[test]
+    fn the_ranges_of_both_kinds_never_overlap() {
+        let both = |prefix: &'static str| {
+            let raw = KeyRange::prefix(prefix);
+            let [start, end] = [&raw.start, &raw.end].map(|key| base::codec::encode_bytes(key).into());
+            merge_overlap(vec![KeyRange { start, end }, raw])
+        };
+        let [short] = &both("app:")[..] else {
+            panic!("they share regions")
+        };
+        assert!(short.contains(b"app:") && short.contains(&base::codec::encode_bytes(b"app:a long key")));
+        assert_eq!(both("customers/eu/").len(), 2);
     }
 
     #[test]

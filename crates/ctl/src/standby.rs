@@ -1,10 +1,10 @@
 //! `standby`: the flags and output of [`recovery::standby`].
 
 mod fields;
-pub mod follow;
-pub mod promote;
+mod follow;
+mod promote;
 mod status;
-pub mod switch_over;
+mod switch_over;
 
 use std::io::Write;
 

@@ -25,7 +25,7 @@ pub async fn run(args: &Args, out: &mut Output<impl Write>) -> anyhow::Result<bo
     }
     let health = &summary.health;
     let mut fields = vec![("verdict", json!(health.verdict))];
-    if args.json || args.plain_json {
+    if args.json {
         fields.extend([
             ("stores", json!(summary.stores.len())),
             ("stores_up", json!(summary.stores_up)),

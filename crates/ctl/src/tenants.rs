@@ -1,4 +1,4 @@
-//! `grant`, `revoke` and `grants`, and the connection to PD's service for tenants.
+//! `grants`, and the connection to PD's service for tenants.
 
 use std::collections::BTreeSet;
 use std::io::Write;
@@ -114,7 +114,7 @@ pub(crate) struct Link {
     pub is_node_cut_off: bool,
 }
 
-pub async fn grant(args: &Args, form: Form, grant: &GrantArgs) -> anyhow::Result<bool> {
+async fn grant(args: &Args, form: Form, grant: &GrantArgs) -> anyhow::Result<bool> {
     let mut link = Link::connect(args).await?;
     let scopes = link.scopes(args, form, &grant.prefixes).await?;
     ensure!(
@@ -137,7 +137,7 @@ pub(crate) fn warn_of_earlier_certificates(name: &str, before: Enforcement) {
     }
 }
 
-pub async fn revoke(args: &Args, form: Form, revoke: &RevokeArgs) -> anyhow::Result<bool> {
+async fn revoke(args: &Args, form: Form, revoke: &RevokeArgs) -> anyhow::Result<bool> {
     let mut link = Link::connect(args).await?;
     let scopes = link.scopes(args, form, &revoke.prefixes).await?;
     let all = scopes.is_empty().then_some(None);

@@ -8,12 +8,12 @@ use super::*;
 #[test]
 fn bytes_print_as_they_are_typed() {
     let all: Vec<u8> = (0..=255).collect();
-    for form in [Form::Plain, Form::Hex] {
+    for form in [Form::Escaped, Form::Hex] {
         assert_eq!(form.parse(&form.print(&all)).expect("what is printed can be typed"), all);
     }
-    assert_eq!(Form::Plain.print(b"a\\b\n\xff~"), r"a\\b\n\xff~");
+    assert_eq!(Form::Escaped.print(b"a\\b\n\xff~"), r"a\\b\n\xff~");
     assert_eq!(Form::Hex.print(b"a\n"), "610a");
-    assert_eq!(Form::Plain.parse("é").expect("UTF-8"), "é".as_bytes());
+    assert_eq!(Form::Escaped.parse("é").expect("UTF-8"), "é".as_bytes());
     assert_eq!(Form::Hex.parse("0aFF").expect("both cases"), &b"\x0a\xff"[..]);
 }
 
@@ -21,7 +21,7 @@ fn bytes_print_as_they_are_typed() {
 fn a_missing_keyspace_names_the_flag() {
     use client::ErrorCode::{ApiVersionMismatch, MissingKeyspace, NoGrant};
     for message in [ApiVersionMismatch, MissingKeyspace, NoGrant].map(|code| code.attach("any text")) {
-        let advised = advise(client::Error::Refused { message }.into());
+        let advised = advise(client::Error::from_store(&message).into());
         assert!(advised.to_string().contains("--keyspace"), "{advised:#}");
     }
 }
@@ -29,10 +29,10 @@ fn a_missing_keyspace_names_the_flag() {
 #[test]
 fn bad_escapes_are_reported() {
     for (form, text) in [
-        (Form::Plain, r"a\q"),
-        (Form::Plain, r"a\"),
-        (Form::Plain, r"\x1"),
-        (Form::Plain, r"\xgg"),
+        (Form::Escaped, r"a\q"),
+        (Form::Escaped, r"a\"),
+        (Form::Escaped, r"\x1"),
+        (Form::Escaped, r"\xgg"),
         (Form::Hex, "abc"),
         (Form::Hex, "zz"),
     ] {
@@ -43,7 +43,7 @@ fn bad_escapes_are_reported() {
 
 fn printed(json: bool, print: impl Fn(&mut Output<&mut Vec<u8>>) -> io::Result<()>) -> String {
     let mut bytes = Vec::new();
-    print(&mut Output::new(&mut bytes, json, Form::Plain)).expect("memory takes it");
+    print(&mut Output::new(&mut bytes, json, Form::Literal)).expect("memory takes it");
     String::from_utf8(bytes).expect("text")
 }
 
@@ -58,7 +58,7 @@ fn tables_for_people_and_lines_for_programs() {
     assert_eq!(printed(false, |out| out.table(rows())), "ID  ADDRESS\n1   a:1\n20  -\n");
     assert_eq!(
         printed(true, |out| out.table(rows())),
-        "{\"address\":\"a:1\",\"id\":1}\n{\"address\":null,\"id\":20}\n"
+        "{\"address\":\"a:1\",\"id\":\"1\"}\n{\"address\":null,\"id\":\"20\"}\n"
     );
     assert_eq!(printed(false, |out| out.card(rows().remove(0))), "id       1\naddress  a:1\n");
     assert_eq!(
@@ -69,9 +69,29 @@ fn tables_for_people_and_lines_for_programs() {
 }
 
 #[test]
-fn plain_json_keeps_text_and_quotes_ids() {
-    let line = printed(false, |out| {
-        out.use_plain_json();
+fn a_pipe_gets_exact_bytes_and_a_terminal_no_control_characters() {
+    let value = b"C:\\new Zo\xc3\xab\x1b\n\xff";
+    assert_eq!(Form::Literal.parse(r"C:\new").expect("literal"), r"C:\new");
+    for is_terminal in [false, true] {
+        let mut bytes = Vec::new();
+        let mut out = Output::new(&mut bytes, false, Form::Literal);
+        out.is_terminal = is_terminal;
+        out.row(vec![("key", "k".into()), ("value", out.form.value(value))])
+            .and_then(|()| out.value(value))
+            .expect("memory takes it");
+        let shown = "C:\\new Zoë\\x1b\\n\\xff\n".as_bytes();
+        let expected = if is_terminal {
+            [b"k\t", shown, shown].concat()
+        } else {
+            [&b"k\t"[..], value, b"\n", value].concat()
+        };
+        assert_eq!(bytes, expected);
+    }
+}
+
+#[test]
+fn json_keeps_text_and_quotes_ids() {
+    let line = printed(true, |out| {
         out.row(vec![
             ("key", out.form.value("é\\\n".as_bytes())),
             ("value", out.form.value(b"\xff")),
@@ -107,14 +127,14 @@ fn command_lines() {
         "get k --json --hex",
         "--pd-addr a:1,b:2 put k v --ttl 90s",
         "put k --value-file -",
-        "del-range --prefix p --yes",
-        "cas k v --expect-absent",
-        "cas k --delete --expect v",
-        "compact --store 1 --store 4",
+        "del --prefix p --yes",
+        "put k v --expect-absent",
+        "del k --raw --expect v",
+        "data compact --store 1 --store 4",
         "upgrade --json",
         "upgrade finish --yes --wait 10m",
         "scan",
-        "scan a b --limit 5 --reverse --keys-only",
+        "scan --start a --end b --limit 5 --reverse --keys-only",
         "scan --prefix p --keyspace 7",
         "store",
         "store 4 --timeout 300ms",
@@ -122,16 +142,16 @@ fn command_lines() {
         "region 7",
         "region --key k",
         "region --split-at k --txn",
-        "rule set a/b --start k --txn",
+        "placement rule set a/b --start k --txn",
         "member",
         "safe-to-stop db-1 --wait 10m",
-        "tso",
+        "debug tso",
         "txn --keyspace 7 --hex",
         "txn --retry",
         "get k --txn --meta",
         "put k v --txn --ttl 90s",
         "del k --txn",
-        "del-range --txn --prefix p --yes",
+        "del --txn --prefix p --yes",
         "scan --txn --meta --keys-only",
         "apply if-exists k add k -1 --json",
         "apply -- put k -v",
@@ -144,17 +164,17 @@ fn command_lines() {
         "get",
         "put k",
         "put k v --value-file f",
-        "del-range a --yes",
-        "cas k v",
-        "cas k --expect v",
+        "get k --txn --raw",
+        "promote --yes",
+        "scan a b",
         "put k v --ttl 5",
         "scan a --prefix p",
         "region 7 --key k",
         "store x",
         "safe-to-stop",
-        "tso --timeout 5",
-        "get k --meta",
-        "scan --meta",
+        "debug tso --timeout 5",
+        "get k --raw --meta",
+        "scan --raw --meta",
         "apply",
         "outcome",
     ] {
@@ -166,7 +186,7 @@ fn command_lines() {
 fn exit_code_without_reader(command: &str, rows: usize) -> ExitCode {
     let (_, writer) = io::pipe().expect("a pipe");
     let pipe = Pipe(writer, parse(command).expect(command).command.if_output_closes());
-    let mut out = Output::new(io::BufWriter::new(pipe), false, Form::Plain);
+    let mut out = Output::new(io::BufWriter::new(pipe), false, Form::Escaped);
     let printed = (0..rows).try_for_each(|row| out.row(vec![("row", row.into())]));
     finish(printed.map(|()| false).map_err(Into::into), out).expect("no error")
 }
@@ -189,7 +209,7 @@ fn a_closed_pipe_does_not_hide_a_negative_result() {
 #[test]
 fn a_full_disk_and_a_broken_connection_are_errors() {
     for kind in [io::ErrorKind::StorageFull, io::ErrorKind::BrokenPipe] {
-        let out = Output::new(Vec::new(), false, Form::Plain);
+        let out = Output::new(Vec::new(), false, Form::Escaped);
         assert!(finish(Err(io::Error::from(kind).into()), out).is_err(), "{kind}");
     }
 }
@@ -212,7 +232,7 @@ async fn a_destructive_command_rejects_a_keyspace_that_cannot_limit_it() {
     let directory = tempfile::tempdir().expect("a directory");
     let prune = format!("backup prune {} --keep 1d", directory.path().display());
     let pd = test_pd::TestPd::start().await;
-    for line in [prune.as_str(), "gc remove name", "gc release name"] {
+    for line in [prune.as_str(), "gc remove name"] {
         let args = parse(&format!("{line} --yes --keyspace shop --pd-addr {}", pd.address)).expect(line);
         let error = run(args, |_| unreachable!("only offline commands load settings"))
             .await

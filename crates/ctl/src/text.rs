@@ -1,6 +1,6 @@
-//! Converts bytes to text and back, with escapes for unprintable bytes or as hexadecimal. Printed text is valid input.
+//! Converts bytes to text and back: literally, with escapes, as hexadecimal or as tuples.
 
-mod tuple;
+pub mod tuple;
 
 use std::fmt::Write;
 
@@ -14,19 +14,24 @@ use serde_json::{Value, json};
 /// How keys and values are written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Form {
-    /// Printable ASCII as it is; `\n`, `\r`, `\t`, `\\` and `\xNN` for the rest.
-    Plain,
+    /// Arguments are literal. An output field is text, or `{"hex": "..."}` if it is not UTF-8.
+    Literal,
+    /// Printable ASCII as it is; `\n`, `\r`, `\t`, `\\` and `\xNN` for the rest. Printed text is valid input.
+    Escaped,
     /// Two digits per byte.
     Hex,
-    /// Like `Plain`, except that [`Form::value`] does not escape.
-    Utf8,
-    /// Keys are tuples, and everything else is `Utf8` or `Plain`.
-    Tuple { is_utf8: bool },
+    /// Keys are tuples, and everything else is `Escaped` or `Literal`.
+    Tuple { is_escaped: bool },
 }
 
 impl Form {
-    pub fn new(hex: bool) -> Form {
-        if hex { Form::Hex } else { Form::Plain }
+    /// Returns the form of values.
+    fn of_values(self) -> Form {
+        match self {
+            Form::Tuple { is_escaped: true } => Form::Escaped,
+            Form::Tuple { is_escaped: false } => Form::Literal,
+            form => form,
+        }
     }
 
     /// Returns a user's key as an output field. An empty one is an open bound.
@@ -59,17 +64,18 @@ impl Form {
 
     /// Returns a value, or a key in its stored form, as an output field.
     pub fn value(self, bytes: &[u8]) -> Value {
-        match self {
-            Form::Plain | Form::Hex | Form::Tuple { is_utf8: false } => self.print(bytes).into(),
-            Form::Utf8 | Form::Tuple { is_utf8: true } => {
-                str::from_utf8(bytes).map_or_else(|_| json!({ "hex": Form::Hex.print(bytes) }), Value::from)
-            }
+        match self.of_values() {
+            Form::Literal => str::from_utf8(bytes).map_or_else(|_| json!({ "hex": hex::encode(bytes) }), Value::from),
+            form => form.print(bytes).into(),
         }
     }
 
+    /// Formats bytes for people.
     pub fn print(self, bytes: &[u8]) -> String {
-        if matches!(self, Form::Hex) {
-            return hex::encode(bytes);
+        match self.of_values() {
+            Form::Literal => return readable(bytes),
+            Form::Hex => return hex::encode(bytes),
+            Form::Escaped | Form::Tuple { .. } => {}
         }
         let mut text = String::with_capacity(bytes.len());
         for &byte in bytes {
@@ -86,20 +92,33 @@ impl Form {
         text
     }
 
-    /// Parses the output of `print`. Non-ASCII characters stand for their UTF-8 bytes.
+    /// Parses an argument. Non-ASCII characters stand for their UTF-8 bytes.
     pub fn parse(self, text: &str) -> anyhow::Result<Bytes> {
-        let bytes = match self {
-            Form::Plain | Form::Utf8 | Form::Tuple { .. } => unescape(text.as_bytes()),
-            Form::Hex => hex::decode(text).map_err(Into::into),
-        };
-        let wanted = match self {
-            Form::Plain | Form::Utf8 | Form::Tuple { .. } => r"escapes are \n \r \t \\ and \xNN",
-            Form::Hex => "expected pairs of hexadecimal digits",
+        let (bytes, wanted) = match self.of_values() {
+            Form::Literal => return Ok(Bytes::copy_from_slice(text.as_bytes())),
+            Form::Hex => (hex::decode(text).map_err(Into::into), "expected pairs of hexadecimal digits"),
+            Form::Escaped | Form::Tuple { .. } => (unescape(text.as_bytes()), r"escapes are \n \r \t \\ and \xNN"),
         };
         bytes
             .map(Bytes::from)
             .with_context(|| format!("`{text}` cannot be read: {wanted}"))
     }
+}
+
+/// Escapes only what a terminal cannot show, or would take for a command.
+pub fn readable(bytes: &[u8]) -> String {
+    let mut text = String::with_capacity(bytes.len());
+    for chunk in bytes.utf8_chunks() {
+        for letter in chunk.valid().chars() {
+            if letter.is_control() {
+                text.push_str(&Form::Escaped.print(letter.encode_utf8(&mut [0; 4]).as_bytes()));
+            } else {
+                text.push(letter);
+            }
+        }
+        text.push_str(&Form::Escaped.print(chunk.invalid()));
+    }
+    text
 }
 
 fn unescape(text: &[u8]) -> anyhow::Result<Vec<u8>> {

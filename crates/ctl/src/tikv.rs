@@ -13,6 +13,7 @@ use serde_json::Value;
 use tls::Dialer;
 use tonic::Code;
 
+use crate::groups::{DataCommand, DebugCommand, SecurityCommand};
 use crate::{Args, Command};
 
 const TIMEOUT: Duration = Duration::from_secs(3);
@@ -32,18 +33,15 @@ impl FerriteRequirement {
             Command::Restore(_) => "BR",
             Command::Flashback(_) => "tikv-ctl",
             Command::Region(region) if region.compare => "tikv-ctl",
-            Command::Compact(_) | Command::Encryption(_) => "tikv-ctl",
+            Command::Data(DataCommand::Compact(_)) | Command::Security(SecurityCommand::Encryption(_)) => "tikv-ctl",
             Command::Store(store) if !matches!(store.change(), Ok(None)) => "pd-ctl",
             Command::Status
             | Command::SafeToStop(_)
-            | Command::Scheduler(_)
-            | Command::Operator(_)
-            | Command::Rule(_)
-            | Command::Hot(_)
+            | Command::Placement(_)
             | Command::Member(_)
             | Command::Keyspace(_)
             | Command::UnsafeRecover(_) => "pd-ctl",
-            Command::SupportBundle(_) => "TiUP's diag",
+            Command::Debug(DebugCommand::SupportBundle(_)) => "TiUP's diag",
             _ => return None,
         };
         Some(FerriteRequirement {
@@ -125,14 +123,14 @@ mod tests {
             let args = Cli::parse_from(["ctl", "--pd-addr", &address, command]).args;
             Some(FerriteRequirement::of(&args)?.explain(anyhow!("original")).await.to_string())
         };
-        let message = explained(pd.address.to_string(), "hot").await.unwrap();
+        let message = explained(pd.address.to_string(), "member").await.unwrap();
         assert!(
             message.contains("requires a Ferrite cluster") && message.ends_with("use pd-ctl"),
             "{message}"
         );
         assert_eq!(explained(pd.address.to_string(), "scan").await, None);
         let (_dir, stopped) = pd.stop().await;
-        assert_eq!(explained(stopped.to_string(), "hot").await.unwrap(), "original");
+        assert_eq!(explained(stopped.to_string(), "member").await.unwrap(), "original");
     }
 
     #[tokio::test]

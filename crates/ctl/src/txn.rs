@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::{Context, bail, ensure};
 use base::TimeSpan;
 use bytes::Bytes;
-use client::{Isolation, KeyRange, ScanOptions, Transaction, TxnClient, TxnOptions};
+use client::{Expiry, Isolation, KeyRange, ScanOptions, Transaction, TxnClient, TxnOptions};
 use futures::TryStreamExt;
 use tokio::sync::mpsc;
 
@@ -19,10 +19,10 @@ use super::txn_data::{commit_ts_field, integer, meta_fields, run_options};
 const HELP: &str = r#"begin [pessimistic]        start a transaction; a pessimistic one locks keys as it writes them
 get KEY                    read a key from the transaction's snapshot, including its own writes
 entry KEY                  like get, with the commit timestamp and the expiry
-scan [START [END]] [N]     read up to N pairs (100) in order; a missing or '' bound is unbounded
-rscan [START [END]] [N]    scan in reverse order
+scan [START [END]]         read pairs in order; a missing or '' bound is unbounded
+rscan [START [END]]        scan in reverse order; end either with `limit N` to read at most N pairs
 put KEY VALUE [ttl SPAN]   write a key, which expires after a span such as 90s
-put KEY VALUE ttl-ms N     the same, without rounding the expiry up to a whole second
+put KEY VALUE ttl-ms N     the same, in milliseconds
 put KEY VALUE keep-ttl     write a key, and keep its expiry
 insert KEY VALUE           write a key that must not exist
 delete KEY                 delete a key
@@ -32,8 +32,7 @@ commit                     apply all writes atomically
 rollback                   discard all writes
 help, quit                 quit, like the end of the input, rolls back an open transaction
 
-Quote a word that contains spaces: put greeting 'hello world'. # starts a comment.
-An unquoted number at the end of a scan is N, so quote numeric bounds: scan '2024' '2026'."#;
+Quote a word that contains spaces: put greeting 'hello world'. # starts a comment."#;
 
 /// Run transactions interactively, or from a script on standard input.
 #[derive(Debug, clap::Args)]
@@ -43,8 +42,9 @@ pub struct TxnArgs {
     /// commits at most once. Only the results of the attempt that commits are printed.
     #[arg(long)]
     pub retry: bool,
-    /// Commit only if all that the transaction has read is unchanged, including scans and absent keys.
-    #[arg(long)]
+    /// Commit only if all that the transaction has read is unchanged, including scans and absent keys. With `false`, it has
+    /// snapshot isolation.
+    #[arg(long, value_name = "BOOL", default_value_t = true, num_args = 0..=1, require_equals = true, default_missing_value = "true", action = clap::ArgAction::Set)]
     serializable: bool,
 }
 
@@ -55,10 +55,7 @@ enum Line {
     Get(Bytes),
     Entry(Bytes),
     Scan { range: KeyRange, limit: usize, reverse: bool },
-    Put(Bytes, Bytes),
-    PutWithTtl(Bytes, Bytes, Duration),
-    PutWithTtlMs(Bytes, Bytes, u64),
-    PutKeepingTtl(Bytes, Bytes),
+    Put(Bytes, Bytes, Expiry),
     Insert(Bytes, Bytes),
     Delete(Bytes),
     DeleteRange(KeyRange),
@@ -70,7 +67,6 @@ enum Line {
     Nothing,
 }
 
-const SCAN_LIMIT: usize = 100;
 /// The limit of a script that is kept in memory for retries.
 const SCRIPT_BYTES_MAX: usize = 64 << 20;
 
@@ -216,12 +212,12 @@ impl Session<'_> {
                 self.take()?.rollback().await?;
             }
             other => {
-                serve_within(
-                    self.txn.as_mut().context("no transaction is open: run `begin` first")?,
-                    other,
-                    out,
-                )
-                .await?
+                let txn = self.txn.as_mut().context("no transaction is open: run `begin` first")?;
+                // A person sees the error, and can continue without this command. A script ends.
+                let before = txn.savepoint();
+                serve_within(txn, other, out)
+                    .await
+                    .inspect_err(|_| txn.rollback_to(&before))?;
             }
         }
         Ok(true)
@@ -257,10 +253,7 @@ async fn serve_within(txn: &mut Transaction, line: Line, out: &mut Output<impl W
                 print_pair(out, &key, &value)?;
             }
         }
-        Line::Put(key, value) => txn.put(key, value).await?,
-        Line::PutWithTtl(key, value, ttl) => txn.put_with_ttl(key, value, ttl).await?,
-        Line::PutWithTtlMs(key, value, ttl_ms) => txn.put_with_ttl_ms(key, value, ttl_ms).await?,
-        Line::PutKeepingTtl(key, value) => txn.put_keeping_ttl(key, value).await?,
+        Line::Put(key, value, expiry) => txn.put_with_ttl(key, value, expiry).await?,
         Line::Insert(key, value) => txn.insert(key, value).await?,
         Line::Delete(key) => txn.delete(key).await?,
         Line::DeleteRange(range) => {
@@ -282,7 +275,7 @@ fn print_pair(out: &mut Output<impl Write>, key: &[u8], value: &[u8]) -> io::Res
 }
 
 fn parse(line: &str, out: &Output<impl Write>) -> anyhow::Result<Line> {
-    let (words, is_last_quoted) = split(line, out.form)?;
+    let (words, is_quoted) = split(line, out.form)?;
     let bytes = |word: &String| out.form.parse_key(word);
     let data = |word: &String| out.form.parse(word);
     let Some((verb, rest)) = words.split_first() else {
@@ -294,16 +287,22 @@ fn parse(line: &str, out: &Output<impl Write>) -> anyhow::Result<Line> {
         ("begin", [kind]) if kind == "pessimistic" => Line::Begin { pessimistic: true },
         ("get", [key]) => Line::Get(bytes(key)?),
         ("entry", [key]) => Line::Entry(bytes(key)?),
-        ("scan" | "rscan", [bounds @ .., limit])
-            if bounds.len() <= 2 && (bounds.len() == 2 || !is_last_quoted) && limit.parse::<usize>().is_ok() =>
+        ("scan" | "rscan", [bounds @ .., word, limit])
+            if word == "limit" && bounds.len() <= 2 && !is_quoted[bounds.len() + 1] =>
         {
-            scan(verb, bounds, limit.parse()?, bytes)?
+            scan(verb, bounds, integer(word, limit)?, bytes)?
         }
-        ("scan" | "rscan", bounds) if bounds.len() <= 2 => scan(verb, bounds, SCAN_LIMIT, bytes)?,
-        ("put", [key, value]) => Line::Put(bytes(key)?, data(value)?),
-        ("put", [key, value, word, ttl]) if word == "ttl" => Line::PutWithTtl(bytes(key)?, data(value)?, parse_ttl(ttl)?),
-        ("put", [key, value, word, ms]) if word == "ttl-ms" => Line::PutWithTtlMs(bytes(key)?, data(value)?, integer(word, ms)?),
-        ("put", [key, value, word]) if word == "keep-ttl" => Line::PutKeepingTtl(bytes(key)?, data(value)?),
+        ("scan" | "rscan", bounds) if bounds.len() <= 2 => scan(verb, bounds, usize::MAX, bytes)?,
+        ("put", [key, value, expiry @ ..]) => {
+            let expiry = match expiry {
+                [] => Expiry::Never,
+                [word, span] if word == "ttl" => parse_ttl(span)?.into(),
+                [word, ms] if word == "ttl-ms" => Duration::from_millis(integer(word, ms)?).into(),
+                [word] if word == "keep-ttl" => Expiry::Keep,
+                _ => bail!("a value can be followed only by ttl, ttl-ms or keep-ttl: quote one that contains spaces"),
+            };
+            Line::Put(bytes(key)?, data(value)?, expiry)
+        }
         ("insert", [key, value]) => Line::Insert(bytes(key)?, data(value)?),
         ("delete" | "del", [key]) => Line::Delete(bytes(key)?),
         ("delete-range" | "del-range", [start, end]) => Line::DeleteRange(ordered((bytes(start)?..bytes(end)?).into())?),
@@ -319,18 +318,15 @@ fn parse(line: &str, out: &Output<impl Write>) -> anyhow::Result<Line> {
 fn scan(verb: &str, bounds: &[String], limit: usize, bytes: impl Fn(&String) -> anyhow::Result<Bytes>) -> anyhow::Result<Line> {
     let bound = |at: usize| bounds.get(at).map_or(Ok(Bytes::new()), &bytes);
     Ok(Line::Scan {
-        range: KeyRange {
-            start: bound(0)?,
-            end: bound(1)?,
-        },
+        range: ordered((bound(0)?..bound(1)?).into())?,
         limit,
         reverse: verb == "rscan",
     })
 }
 
-/// Splits a line into words, and returns whether the last one was quoted. `#` at the start of a word ends the line.
-fn split(line: &str, form: Form) -> anyhow::Result<(Vec<String>, bool)> {
-    let (mut words, mut is_last_quoted) = (Vec::new(), false);
+/// Splits a line into words, and returns for each whether it was quoted. `#` at the start of a word ends the line.
+fn split(line: &str, form: Form) -> anyhow::Result<(Vec<String>, Vec<bool>)> {
+    let (mut words, mut is_quoted) = (Vec::new(), Vec::new());
     let mut rest = line.trim_start();
     while let Some(first) = rest.chars().next().filter(|first| *first != '#') {
         let (word, tail) = match first {
@@ -340,11 +336,11 @@ fn split(line: &str, form: Form) -> anyhow::Result<(Vec<String>, bool)> {
                 form.split_tuple(rest).unwrap_or(plain)
             }
         };
-        is_last_quoted = matches!(first, '\'' | '"');
+        is_quoted.push(matches!(first, '\'' | '"'));
         words.push(word.to_owned());
         rest = tail.trim_start();
     }
-    Ok((words, is_last_quoted))
+    Ok((words, is_quoted))
 }
 
 #[cfg(test)]
@@ -352,14 +348,14 @@ mod tests {
     use super::*;
 
     fn read(line: &str) -> anyhow::Result<Line> {
-        parse(line, &Output::new(Vec::new(), false, Form::Plain))
+        parse(line, &Output::new(Vec::new(), false, Form::Escaped))
     }
 
     #[test]
     fn a_tuple_is_one_word_and_values_stay_text() {
-        let out = Output::new(Vec::new(), false, Form::Tuple { is_utf8: false });
+        let out = Output::new(Vec::new(), false, Form::Tuple { is_escaped: false });
         let line = parse(r#"put ("a) #", 1) (2) # a remark"#, &out).expect("valid");
-        assert_eq!(line, Line::Put(client::tuple::pack(("a) #", 1)), "(2)".into()));
+        assert_eq!(line, Line::Put(client::tuple::pack(("a) #", 1)), "(2)".into(), Expiry::Never));
     }
 
     #[test]
@@ -371,24 +367,29 @@ mod tests {
             ("begin", Line::Begin { pessimistic: false }),
             ("begin pessimistic # now", Line::Begin { pessimistic: true }),
             (" get  a ", Line::Get("a".into())),
-            (r"put a 'two words\n'", Line::Put("a".into(), "two words\n".into())),
-            ("put \"it's\" ''", Line::Put("it's".into(), "".into())),
+            (
+                r"put a 'two words\n'",
+                Line::Put("a".into(), "two words\n".into(), Expiry::Never),
+            ),
+            ("put \"it's\" ''", Line::Put("it's".into(), "".into(), Expiry::Never)),
             ("lock a b", Line::Lock(vec!["a".into(), "b".into()])),
-            ("scan", scan((..).into(), 100, false)),
-            ("scan 7", scan((..).into(), 7, false)),
-            ("scan a", scan(("a"..).into(), 100, false)),
-            ("rscan a b 5", scan(("a".."b").into(), 5, true)),
-            ("scan '' b", scan((.."b").into(), 100, false)),
-            ("scan '2024' '2026'", scan(("2024".."2026").into(), 100, false)),
-            ("scan '2024' 3", scan(("2024"..).into(), 3, false)),
-            ("scan 2024 2026 '3'", scan(("2024".."2026").into(), 3, false)),
+            ("scan", scan((..).into(), usize::MAX, false)),
+            ("scan limit 7", scan((..).into(), 7, false)),
+            ("scan a", scan(("a"..).into(), usize::MAX, false)),
+            ("rscan a b limit 5", scan(("a".."b").into(), 5, true)),
+            ("scan '' b", scan((.."b").into(), usize::MAX, false)),
+            ("scan 2024 2026", scan(("2024".."2026").into(), usize::MAX, false)),
+            ("scan 'limit' z", scan(("limit".."z").into(), usize::MAX, false)),
             ("del a", Line::Delete("a".into())),
-            ("put a b ttl-ms 5", Line::PutWithTtlMs("a".into(), "b".into(), 5)),
-            ("put a b keep-ttl", Line::PutKeepingTtl("a".into(), "b".into())),
+            (
+                "put a b ttl-ms 5",
+                Line::Put("a".into(), "b".into(), Duration::from_millis(5).into()),
+            ),
+            ("put a b keep-ttl", Line::Put("a".into(), "b".into(), Expiry::Keep)),
             ("entry a", Line::Entry("a".into())),
             (
                 "put a b ttl 2s",
-                Line::PutWithTtl("a".into(), "b".into(), Duration::from_secs(2)),
+                Line::Put("a".into(), "b".into(), Duration::from_secs(2).into()),
             ),
             ("delete-range a ''", Line::DeleteRange(("a"..).into())),
         ];
@@ -404,7 +405,8 @@ mod tests {
             "put a b ttl 0",
             "delete-range a",
             "delete-range b a",
-            "scan a b 5 6",
+            "scan a b 5",
+            "scan a 5",
             "lock",
             "commit a",
             "drop table",

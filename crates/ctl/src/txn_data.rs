@@ -1,19 +1,19 @@
-//! `get`, `put`, `del`, `del-range` and `scan` with `--txn`, and `outcome`. Each command is one transaction.
+//! `get`, `put`, `del` and `scan` on transactional keys, and `outcome`. Each command is one transaction.
 
 use std::io::Write;
 use std::str::FromStr;
 use std::time::Duration;
 
-use anyhow::{Context, bail, ensure};
+use anyhow::{Context, bail};
 use base::Ts;
-use client::{CommitToken, Entry, ExactEntry, KeyRange, Mutation, Outcome, RunOptions, Snapshot, TxnClient};
-use futures::TryStreamExt;
+use bytes::Bytes;
+use client::{Applied, Check, CommitToken, Entry, KeyRange, Mutation, Outcome, RunOptions, Snapshot, Swap, TxnClient};
 use serde_json::Value;
 
-use super::data::{DelArgs, DelRangeArgs, GetArgs, PutArgs, ScanArgs, note_stale};
+use super::Args;
+use super::data::{GetArgs, KeyWrite, note_stale};
 use super::output::{Field, Output};
 use super::text::excerpt;
-use super::{Args, other_kind};
 
 /// Settle a commit whose outcome is unknown; exit code 1 if it is not committed.
 ///
@@ -25,84 +25,58 @@ pub struct OutcomeArgs {
     token: String,
 }
 
-pub async fn get(ctl: &Args, client: &TxnClient, out: &mut Output<impl Write>, args: &GetArgs) -> anyhow::Result<bool> {
-    let key = out.form.parse_key(&args.key)?;
+/// Returns false if the key does not exist.
+pub async fn get(client: &TxnClient, out: &mut Output<impl Write>, key: Bytes, args: &GetArgs) -> anyhow::Result<bool> {
     let snapshot = snapshot(client, KeyRange::key(key.clone()), args.stale).await?;
-    let Some(ExactEntry {
-        entry, expires_at_ms, ..
-    }) = snapshot.get_exact_entry(key.clone()).await?
-    else {
-        eprintln!("not found");
-        other_kind::suggest_raw(ctl, KeyRange::key(key)).await;
+    let Some(entry) = snapshot.get_entry(key).await? else {
         return Ok(false);
     };
-    let mut row = vec![("value", out.form.value(&entry.value))];
-    if args.meta || out.is_json() {
-        row.extend(meta_fields(Some(&entry)));
+    match meta(&entry, args.meta, out.is_json()) {
+        meta if meta.is_empty() => out.value(&entry.value)?,
+        meta => out.row([vec![("value", out.form.value(&entry.value))], meta].concat())?,
     }
-    row.extend(exact_expiry_field(expires_at_ms).filter(|_| out.is_json()));
-    out.row(row)?;
     Ok(true)
 }
 
-pub async fn put(client: &TxnClient, out: &Output<impl Write>, args: &PutArgs) -> anyhow::Result<bool> {
-    let mut put = Mutation::put(out.form.parse_key(&args.key)?, args.value(out.form)?);
-    if let Some(ttl) = args.ttl()? {
-        put = put.with_ttl(ttl);
+/// Uses a batch, which does not conflict with other writers of the key.
+pub async fn write(client: &TxnClient, write: KeyWrite) -> anyhow::Result<Swap> {
+    let KeyWrite {
+        key,
+        value,
+        ttl,
+        keeps_ttl,
+        expected,
+    } = write;
+    let check = expected.map(|expected| match expected {
+        Some(value) => Check::value(key.clone(), value),
+        None => Check::absent(key.clone()),
+    });
+    let mut mutation = match value {
+        Some(value) => Mutation::put(key, value),
+        None => Mutation::delete(key),
+    };
+    if let Some(ttl) = ttl {
+        mutation = mutation.with_ttl(ttl);
     }
-    if let Some(ttl_ms) = args.ttl_ms {
-        put = put.with_ttl_ms(ttl_ms);
-    }
-    write(client, if args.keep_ttl { put.keep_ttl() } else { put }).await
+    let mutation = if keeps_ttl { mutation.keep_ttl() } else { mutation };
+    Ok(match client.try_apply(Vec::from_iter(check), vec![mutation]).await? {
+        Applied::Committed { .. } => Swap {
+            done: true,
+            previous: None,
+        },
+        Applied::CheckFailed { current, .. } => Swap {
+            done: false,
+            previous: current.map(|entry| entry.value),
+        },
+    })
 }
 
-pub async fn del(ctl: &Args, client: &TxnClient, out: &Output<impl Write>, args: &DelArgs) -> anyhow::Result<bool> {
-    let key = args.key(out.form)?;
-    other_kind::suggest_raw_if_empty(ctl, client, KeyRange::key(key.clone())).await;
-    write(client, Mutation::delete(key)).await
-}
-
-pub async fn del_range(
-    ctl: &Args,
-    client: &TxnClient,
-    out: &mut Output<impl Write>,
-    args: &DelRangeArgs,
-) -> anyhow::Result<bool> {
-    let range = args.range(out.form)?;
-    ensure!(
-        args.yes,
-        "this deletes every transactional key in the range: pass --yes to confirm"
-    );
+pub async fn del_range(ctl: &Args, client: &TxnClient, out: &mut Output<impl Write>, range: KeyRange) -> anyhow::Result<()> {
+    // A key that is added meanwhile just stays, so a busy range can be deleted too.
+    let client = client.with_isolation(client::Isolation::Snapshot);
     let run = client.run_with(run_options(ctl.timeout.0), async |txn| txn.delete_range(range.clone()).await);
     let (deleted, commit_ts) = run.await?;
-    if deleted == 0 {
-        other_kind::suggest_raw(ctl, range).await;
-    }
-    out.card(vec![("deleted", deleted.into()), commit_ts_field(commit_ts)])?;
-    Ok(true)
-}
-
-pub async fn scan(ctl: &Args, client: &TxnClient, out: &mut Output<impl Write>, args: &ScanArgs) -> anyhow::Result<bool> {
-    let (form, is_json) = (out.form, out.is_json());
-    let range = args.range(form)?;
-    let snapshot = snapshot(client, range.clone(), args.stale).await?;
-    let entries = snapshot.scan_exact_entries(range.clone(), args.options());
-    let rows = entries.map_ok(
-        |ExactEntry {
-             entry, expires_at_ms, ..
-         }| {
-            let mut row = args.row(form, &entry.key, &entry.value);
-            if args.meta || is_json {
-                row.extend(meta_fields(Some(&entry)));
-            }
-            row.extend(exact_expiry_field(expires_at_ms).filter(|_| is_json));
-            row
-        },
-    );
-    if args.print(out, rows).await? == 0 {
-        other_kind::suggest_raw(ctl, range).await;
-    }
-    Ok(true)
+    Ok(out.card(vec![("deleted", deleted.into()), commit_ts_field(commit_ts)])?)
 }
 
 pub async fn outcome(client: &TxnClient, out: &mut Output<impl Write>, args: &OutcomeArgs) -> anyhow::Result<bool> {
@@ -134,11 +108,18 @@ pub fn commit_ts_field(commit_ts: Option<Ts>) -> Field {
 /// Returns the commit timestamp and the expiry. An absent key has neither.
 pub fn meta_fields(entry: Option<&Entry>) -> [Field; 2] {
     let commit_ts = entry.map(|entry| entry.commit_ts).filter(|ts| *ts != Ts(0));
-    let expires_at = entry.and_then(|entry| entry.expires_at);
+    let expires_at = entry.and_then(Entry::expires_at_ms).map(|ms| ms.div_ceil(1000));
     [
         commit_ts_field(commit_ts),
         ("expires_at", expires_at.map_or(Value::Null, Value::from)),
     ]
+}
+
+/// Returns the metadata that a row has beside its value.
+pub fn meta(entry: &Entry, is_asked_for: bool, is_json: bool) -> Vec<Field> {
+    let exact = exact_expiry_field(entry.expires_at_ms()).filter(|_| is_json);
+    let fields = meta_fields(Some(entry)).into_iter().filter(|_| is_asked_for || is_json);
+    fields.chain(exact).collect()
 }
 
 /// Returns a field only if `expires_at` is rounded.
@@ -153,17 +134,11 @@ pub fn integer<T: FromStr>(verb: &str, text: &str) -> anyhow::Result<T> {
     number.with_context(|| format!("`{verb}` expects a 64-bit integer in decimal digits, not {}", excerpt(text)))
 }
 
-async fn snapshot(client: &TxnClient, range: KeyRange, accepts_stale: bool) -> anyhow::Result<Snapshot> {
+pub async fn snapshot(client: &TxnClient, range: KeyRange, accepts_stale: bool) -> anyhow::Result<Snapshot> {
     if !accepts_stale {
         return Ok(client.snapshot(client.timestamp().await?));
     }
     let snapshot = client.recovery_point(range).await?;
     note_stale(snapshot.stale_time_ms().map(base::WallTime));
     Ok(snapshot)
-}
-
-/// Uses a batch, which does not conflict with other writers of the key.
-async fn write(client: &TxnClient, mutation: Mutation) -> anyhow::Result<bool> {
-    let _committed = client.apply(Vec::new(), vec![mutation]).await?;
-    Ok(true)
 }

@@ -4,14 +4,15 @@ use std::io::Write;
 use std::time::Duration;
 
 use base::{TimeSpan, Ts, WallTime};
-use client::{Change, ChangeBatch, ChangeKind, KeyRange, WatchError, WatchOptions};
+use client::{Change, ChangeBatch, ChangeKind, Checkpoint, KeyRange, WatchError, WatchOptions};
 use futures::TryStreamExt;
 use serde_json::Value;
 
 use super::Args;
+use super::kind::{Keys, KindFlags};
 use super::output::{self, Field, Output};
 use super::point_in_time::{self, PointInTime};
-use super::range::RangeArgs;
+use super::range::RangeFlags;
 use super::text::Form;
 use super::txn_data::exact_expiry_field;
 
@@ -25,25 +26,27 @@ const STALLED_AFTER: Duration = Duration::from_secs(10);
 #[derive(Debug, clap::Args)]
 pub struct WatchArgs {
     #[command(flatten)]
-    keys: RangeArgs,
+    keys: RangeFlags,
     /// Only this key.
-    #[arg(long, conflicts_with_all = ["start", "end", "prefix", "start_word", "end_word"])]
+    #[arg(long, conflicts_with_all = ["start", "end", "prefix"])]
     key: Option<String>,
-    /// Watch transactional keys instead of raw ones.
-    #[arg(long)]
-    txn: bool,
-    /// Start after this timestamp, or a time with a zone such as '2026-12-28 14:03:07Z' [default: now].
-    #[arg(long, value_name = "TIME", value_parser = point_in_time::parse_with_any_ts)]
-    after: Option<PointInTime>,
+    #[command(flatten)]
+    kind: KindFlags,
+    /// Start after this checkpoint or timestamp, or a time with a zone such as '2026-12-28 14:03:07Z' [default: now].
+    #[arg(long, value_name = "TIME", value_parser = parse_after)]
+    after: Option<(PointInTime, u64)>,
     /// First print the values at the start.
     #[arg(long)]
     snapshot: bool,
     /// Print the previous value with each change.
-    #[arg(long, requires = "txn")]
+    #[arg(long, conflicts_with = "raw")]
     old_values: bool,
     /// Continue if a range deletion has erased changes that were not printed yet, instead of failing.
-    #[arg(long, requires = "txn")]
+    #[arg(long, conflicts_with = "raw")]
     skip_erased: bool,
+    /// Watch those keys of TiKV whose changes it can omit, instead of failing.
+    #[arg(long)]
+    accept_omissions: bool,
     /// Keep a backlog in an encrypted file in TMPDIR, instead of fetching it again for every 64 MiB.
     #[arg(long)]
     spill_to_disk: bool,
@@ -59,8 +62,7 @@ pub struct WatchArgs {
 }
 
 pub async fn run(args: &Args, out: &mut Output<impl Write>, watch_args: &WatchArgs) -> anyhow::Result<bool> {
-    // `jq` and JavaScript would round a checkpoint that is a number.
-    out.use_plain_json();
+    out.use_json();
     let range = match &watch_args.key {
         Some(key) => KeyRange::key(out.form.parse_key(key)?),
         None => watch_args.keys.range(out.form)?,
@@ -74,24 +76,31 @@ pub async fn run(args: &Args, out: &mut Output<impl Write>, watch_args: &WatchAr
         // Each line has its own checkpoint, so batches are not visible.
         split_transactions: true,
         skip_erased: watch_args.skip_erased,
+        accept_omissions: watch_args.accept_omissions,
         all_keyspaces: is_of_all_keyspaces(args, watch_args, &range),
         name: watch_args.name.clone(),
         ..defaults
     };
-    let opened = if watch_args.txn {
-        let client = super::connect_txn(args).await?;
-        options.after = point_in_time::resolve(watch_args.after, client.pd()).await?;
-        if watch_args.spill_to_disk {
-            client.spill_watches_to_disk();
+    let keys = watch_args.kind.connect(args).await?;
+    if let Some((time, cluster_id)) = watch_args.after {
+        options.after = point_in_time::resolve(Some(time), keys.pd())
+            .await?
+            .map(|ts| Checkpoint { ts, cluster_id });
+    }
+    let opened = match keys {
+        Keys::Txn(client) => {
+            watch_args.kind.check(args, &range).await?;
+            if watch_args.spill_to_disk {
+                client.spill_watches_to_disk();
+            }
+            client.watch(range, options).await
         }
-        client.watch(range, options).await
-    } else {
-        let client = super::connect(args).await?;
-        options.after = point_in_time::resolve(watch_args.after, client.pd()).await?;
-        if watch_args.spill_to_disk {
-            client.spill_watches_to_disk();
+        Keys::Raw(client) => {
+            if watch_args.spill_to_disk {
+                client.spill_watches_to_disk();
+            }
+            client.watch(range, options).await
         }
-        client.watch(range, options).await
     };
     let mut watch = opened.map_err(unwrap_client_error)?;
     if !watch_args.snapshot {
@@ -101,7 +110,7 @@ pub async fn run(args: &Args, out: &mut Output<impl Write>, watch_args: &WatchAr
     let mut progressed = WallTime::now();
     while left > 0 {
         let Ok(next) = tokio::time::timeout(progress_interval.saturating_add(STALLED_AFTER), watch.try_next()).await else {
-            match watch.checkpoint() {
+            match watch.checkpoint().ts {
                 Ts(0) => eprintln!("waiting for the cluster: see `ferrite ctl status`"),
                 _ => eprintln!(
                     "no progress since {}: see `ferrite ctl status`",
@@ -115,17 +124,17 @@ pub async fn run(args: &Args, out: &mut Output<impl Write>, watch_args: &WatchAr
         };
         progressed = WallTime::now();
         if batch.changes.is_empty() && watch_args.progress.is_some() {
-            out.row(vec![
-                ("kind", "progress".into()),
-                ("checkpoint_ts", batch.checkpoint.0.into()),
-            ])?;
+            out.row(vec![("kind", "progress".into()), checkpoint_field(batch.checkpoint)])?;
         }
-        for (index, (change, details)) in batch.changes.iter().zip(watch.details()).enumerate().take(left) {
+        for (index, change) in batch.changes.iter().enumerate().take(left) {
             let mut row = fields(out.form, change, watch_args.old_values && !batch.snapshot);
-            row.extend(exact_expiry_field(details.expires_at_ms));
-            row.extend(details.is_expiry.then_some(("is_expiry", true.into())));
-            row.extend((details.value_ts != change.commit_ts).then(|| ("value_ts", details.value_ts.0.into())));
-            row.push(("checkpoint_ts", checkpoint_after(&batch, index).0.into()));
+            row.extend(exact_expiry_field(change.expires_at_ms()));
+            row.extend(change.is_expiry.then_some(("is_expiry", true.into())));
+            row.extend((change.value_ts != change.commit_ts).then(|| ("value_ts", change.value_ts.0.into())));
+            row.push(checkpoint_field(Checkpoint {
+                ts: checkpoint_after(&batch, index),
+                ..batch.checkpoint
+            }));
             row.extend(batch.snapshot.then_some(("snapshot", true.into())));
             out.row(row)?;
         }
@@ -133,6 +142,27 @@ pub async fn run(args: &Args, out: &mut Output<impl Write>, watch_args: &WatchAr
         out.flush()?;
     }
     Ok(true)
+}
+
+/// Also returns the cluster of a checkpoint, or zero.
+fn parse_after(text: &str) -> Result<(PointInTime, u64), String> {
+    match text.parse::<Checkpoint>() {
+        Ok(Checkpoint { ts, cluster_id }) => Ok((PointInTime::Ts(ts), cluster_id)),
+        Err(_) => Ok((point_in_time::parse(text)?, 0)),
+    }
+}
+
+/// Within a snapshot it is "0", because nothing can resume from there.
+fn checkpoint_field(checkpoint: Checkpoint) -> Field {
+    (
+        "checkpoint_ts",
+        if checkpoint.ts.is_some() {
+            checkpoint.to_string()
+        } else {
+            "0".to_owned()
+        }
+        .into(),
+    )
 }
 
 /// Returns true if the watch covers every keyspace, so that disabling one must not end it. A snapshot cannot read a disabled one.
@@ -159,7 +189,7 @@ fn fields(form: Form, change: &Change, has_old_value: bool) -> Vec<Field> {
         let old_value = change.old_value.as_ref().map_or(Value::Null, |value| form.value(value));
         fields.push(("old_value", old_value));
     }
-    fields.extend(change.expires_at.map(|seconds| ("expires_at", seconds.into())));
+    fields.extend(change.expires_at_ms().map(|ms| ("expires_at", ms.div_ceil(1000).into())));
     fields.push(("commit_ts", change.commit_ts.0.into()));
     fields.push(("start_ts", change.start_ts.0.into()));
     fields
@@ -168,7 +198,7 @@ fn fields(form: Form, change: &Change, has_old_value: bool) -> Vec<Field> {
 /// Returns the checkpoint of a consumer that has handled the batch up to the change at `index`.
 fn checkpoint_after(batch: &ChangeBatch, index: usize) -> Ts {
     match batch.changes.get(index + 1) {
-        None => batch.checkpoint,
+        None => batch.checkpoint.ts,
         Some(_) if batch.snapshot => Ts(0),
         Some(next) => Ts(next.commit_ts.0 - 1),
     }
@@ -191,27 +221,18 @@ mod tests {
             let crate::Command::Watch(watch) = &args.command else {
                 panic!("{flags} is not a watch")
             };
-            let range = watch.keys.range(Form::Plain).expect("a range");
+            let range = watch.keys.range(Form::Escaped).expect("a range");
             assert_eq!(is_of_all_keyspaces(&args, watch, &range), expected, "{flags}");
         }
     }
 
     #[test]
     fn checkpoint_passes_a_transaction_only_with_its_last_change() {
-        let change = |ts| Change {
-            kind: ChangeKind::Delete,
-            key: "k".into(),
-            end_key: "".into(),
-            value: "".into(),
-            old_value: None,
-            commit_ts: Ts(ts),
-            start_ts: Ts(ts - 1),
-            expires_at: None,
-        };
+        let change = |ts| Change::new(ChangeKind::Delete, "k".into(), Ts(ts));
         let checkpoints = |snapshot| {
             let batch = ChangeBatch {
                 changes: [20, 20, 30].map(change).into(),
-                checkpoint: Ts(40),
+                checkpoint: Ts(40).into(),
                 snapshot,
             };
             [0, 1, 2].map(|index| checkpoint_after(&batch, index).0)

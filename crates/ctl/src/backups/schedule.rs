@@ -90,16 +90,13 @@ struct CreateArgs {
     /// The schedule's name, which is also that of its directory in the destination.
     name: String,
     /// The name of a destination in the agents' configuration.
-    #[arg(long, value_name = "NAME", required_unless_present = "standby_of", requires = "every")]
-    to: Option<String>,
+    #[arg(long, value_name = "NAME", requires = "every")]
+    to: String,
     #[command(flatten)]
     options: Options,
     /// Also write every change to a log, so that any time can be restored.
     #[arg(long)]
     continuous: bool,
-    /// The released spelling of `standby start`.
-    #[arg(long, hide = true, value_name = "NAME", conflicts_with_all = ["to", "every", "full_every", "at", "keep", "rate_limit", "rehearse_every", "continuous"])]
-    standby_of: Option<String>,
 }
 
 #[derive(Debug, clap::Args)]
@@ -227,27 +224,19 @@ fn find<'a>(backups: &'a Backups, name: &str, keyspace: Option<u32>) -> Result<&
 }
 
 async fn create(global: &Args, link: &Link, backups: &Backups, args: &CreateArgs, keyspace_id: Option<u32>) -> Result<()> {
-    let place = args
-        .to
-        .as_ref()
-        .or(args.standby_of.as_ref())
-        .expect("clap requires one of them");
+    let place = &args.to;
     // A URL with credentials must not reach PD and its audit log.
     check_name("the schedule", &args.name)?;
-    check_name("the value", place).context("--to and --standby-of take a name from the agents' configuration, not an address")?;
+    check_name("the value", place).context("--to takes a name from the agents' configuration, not an address")?;
     let spec = args.options.apply(Spec {
         place: place.clone(),
-        is_standby: args.standby_of.is_some(),
         keyspace_id,
         is_continuous: args.continuous,
         ..Spec::default()
     });
     // A destination that no agent has yet is checked by each run.
     let mut places = backups.agents.iter().flat_map(|agent| &agent.places);
-    if !spec.is_standby
-        && !spec.allows_unencrypted
-        && places.any(|it| it.name == *place && !it.is_source && it.key_fingerprint.is_empty())
-    {
+    if !spec.allows_unencrypted && places.any(|it| it.name == *place && !it.is_source && it.key_fingerprint.is_empty()) {
         let policy = crate::tenants::Link::connect(global).await?.describe().await?.policy;
         ensure!(
             !policy.unwrap_or_default().requires_encryption(),

@@ -90,7 +90,6 @@ enum Action {
         data_dir: PathBuf,
     },
     UnsafeRecover(recover::RecoverArgs),
-    #[command(alias = "destroy-region")]
     RemoveRegion(recover::DestroyArgs),
     CreateRegion(recover::CreateArgs),
     UnsafeRecoverPd(member::MemberArgs),

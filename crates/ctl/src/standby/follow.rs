@@ -12,7 +12,7 @@ use recovery::transfer::{Keys, TtlPolicy};
 use super::fields::{data_field, point_fields};
 use crate::Args;
 use crate::output::{Field, Output};
-use crate::range::{RangeFlags, ordered};
+use crate::range::RangeFlags;
 use crate::signals::{signals, stop_at_signal};
 use crate::text::Form;
 use crate::transfer::{SourceArgs, comparison_fields, print_notices};
@@ -100,7 +100,7 @@ impl CompareArgs {
 impl ScopeArgs {
     fn parse(&self, global: &Args, form: Form) -> Result<(Site, Scope)> {
         let source = self.source.site(global, self.from_keyspace.as_deref())?;
-        let (is_txn, range) = (self.txn, ordered(self.keys.range(form)?)?);
+        let (is_txn, range) = (self.txn, self.keys.range(form)?);
         if self.txn || self.raw {
             return Ok((source, Scope::Keys(Keys { is_txn, range })));
         }
@@ -113,7 +113,7 @@ impl ScopeArgs {
 }
 
 /// Returns true if all standbys had caught up when they stopped.
-pub async fn follow(source: &Site, target: &Site, options: &FollowOptions, out: &mut Output<impl Write>) -> Result<bool> {
+async fn follow(source: &Site, target: &Site, options: &FollowOptions, out: &mut Output<impl Write>) -> Result<bool> {
     let follower = Follower {
         source,
         target,
@@ -139,7 +139,7 @@ pub async fn follow(source: &Site, target: &Site, options: &FollowOptions, out: 
 }
 
 /// Returns true if the clusters are equal.
-pub async fn compare(source: &Site, target: &Site, scope: &Scope, out: &mut Output<impl Write>) -> Result<bool> {
+async fn compare(source: &Site, target: &Site, scope: &Scope, out: &mut Output<impl Write>) -> Result<bool> {
     let results = standby::compare(source, target, scope, &print_notices()).await?;
     let is_equal = results.iter().all(|(_, comparison)| comparison.differences == 0);
     let rows = results

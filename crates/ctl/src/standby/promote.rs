@@ -16,7 +16,7 @@ use crate::transfer::print_notices;
 ///
 /// Stop `standby follow` first. The source may be unreachable. Without --yes, the command only prints the source's time that
 /// each standby has reached, and the number of keys that it would undo. See docs/operate/fail-over.md.
-#[derive(Clone, Debug, clap::Args)]
+#[derive(Debug, clap::Args)]
 pub struct PromoteArgs {
     /// Promote only these jobs of `ferrite ctl job` [default: every standby].
     #[arg(value_name = "JOB")]
@@ -33,16 +33,6 @@ pub struct PromoteArgs {
     /// Promote a standby of TiKV that was not compared with its source, and may lack some changes.
     #[arg(long)]
     allow_uncompared: bool,
-}
-
-impl PromoteArgs {
-    /// For the older spelling `ferrite ctl promote`, with which scripts finish a migration from a running source.
-    pub fn forced(&self) -> PromoteArgs {
-        PromoteArgs {
-            force: true,
-            ..self.clone()
-        }
-    }
 }
 
 pub async fn run(global: &Args, out: &mut Output<impl Write>, args: &PromoteArgs) -> Result<bool> {

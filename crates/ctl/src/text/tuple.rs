@@ -4,6 +4,7 @@ use anyhow::{Context, Result, bail, ensure};
 use bytes::Bytes;
 use client::KeyRange;
 use client::tuple::{self, DEPTH_MAX, Element, Tuple};
+use serde_json::Value;
 
 use super::{Form, excerpt, unescape};
 
@@ -24,6 +25,24 @@ pub fn parse(text: &str) -> Result<Bytes> {
 
 pub fn parse_prefix(text: &str) -> Result<KeyRange> {
     parse_as(text, tuple::range, KeyRange::prefix)
+}
+
+/// Packs a JSON array, such as `["user", 42]`.
+pub fn parse_json(text: &str) -> Result<Bytes> {
+    fn element(json: Value) -> Result<Element> {
+        Ok(match json {
+            Value::Null => Element::Null,
+            Value::Bool(flag) => Element::Bool(flag),
+            Value::String(text) => Element::Text(text),
+            Value::Number(number) => Element::Int(number.as_i128().context("a number in an array must be a 64-bit integer")?),
+            Value::Array(items) => Element::Tuple(Tuple(items.into_iter().map(element).collect::<Result<_>>()?)),
+            Value::Object(_) => bail!("a tuple cannot contain an object"),
+        })
+    }
+    match element(serde_json::from_str(text)?)? {
+        Element::Tuple(tuple) => Ok(tuple::pack(tuple)),
+        _ => bail!("expected an array"),
+    }
 }
 
 /// Splits `text` after the key at its start, which may contain spaces.
@@ -51,7 +70,7 @@ fn print_element(element: &Element) -> String {
     let quote = |escaped: String| format!("\"{}\"", escaped.replace('"', "\\\""));
     match element {
         Element::Null => "null".into(),
-        Element::Bytes(bytes) => format!("b{}", quote(Form::Plain.print(bytes))),
+        Element::Bytes(bytes) => format!("b{}", quote(Form::Escaped.print(bytes))),
         Element::Text(text) => quote(text.chars().map(print_char).collect()),
         Element::Tuple(Tuple(elements)) => match &elements[..] {
             [only] => format!("({},)", print_element(only)),
@@ -78,7 +97,7 @@ fn print_char(letter: char) -> String {
     if is_printable {
         text
     } else {
-        Form::Plain.print(text.as_bytes())
+        Form::Escaped.print(text.as_bytes())
     }
 }
 

@@ -7,20 +7,23 @@ use std::path::{Path, PathBuf};
 
 use anyhow::anyhow;
 use base::MonoTime;
-use recovery::transfer::{Error, Notice, Record, TtlPolicy, create_partial, export};
+use recovery::transfer::{Error, Notice, Record, Totals, TtlPolicy, create_partial, export};
 use tempfile::TempPath;
 use tokio::io::AsyncWriteExt;
 
 use super::file::{self, Format};
-use super::{Selection, connect, print_notices, replica, totals_fields};
+use super::{Clock, Selection, connect, print_notices, replica, totals_fields};
+use crate::kind::Kind;
 use crate::output::Output;
 
 const EXAMPLES: &str = "\
 Examples:
   ferrite ctl data export users.csv --prefix user:
-  ferrite ctl data export --txn --format jsonl | gzip > data.jsonl.gz";
+  ferrite ctl data export --format jsonl | gzip > data.jsonl.gz";
 
 /// Write key-value pairs as CSV or JSON Lines, in key order.
+///
+/// The transactional keys come first, from one snapshot, and then the raw ones. Each row records its `kind`.
 ///
 /// Binary data, and text that a spreadsheet would run as a formula, is encoded as the row's `encoding` field says.
 /// `data import` restores the exact bytes.
@@ -49,7 +52,7 @@ pub struct ExportArgs {
 }
 
 pub async fn run(global: &crate::Args, out: &mut Output<impl Write>, args: &ExportArgs) -> anyhow::Result<bool> {
-    let (started, range) = (MonoTime::now(), args.selection.range(out.form)?);
+    let (started, range) = (MonoTime::now(), args.selection.keys.range(out.form)?);
     let fallback = if out.is_json() { Format::Jsonl } else { Format::Csv };
     let format = args.format.or(Format::from_extension(&args.file)).unwrap_or(fallback);
     let is_stdout = args.file == Path::new("-") || args.file == Path::new("/dev/stdout");
@@ -60,7 +63,25 @@ pub async fn run(global: &crate::Args, out: &mut Output<impl Write>, args: &Expo
             anyhow!("cannot write {}: {error}", args.file.display())
         }
     };
-    let cluster = connect(&crate::site(global), args.selection.txn).await?;
+    let site = crate::site(global);
+    let datasets = if args.from_store.is_some() {
+        // Looking for keys would need a quorum.
+        let mut datasets = Vec::new();
+        for kind in args
+            .selection
+            .kind
+            .kinds(crate::connect(global).await?.pd(), global.keyspace.is_some())
+            .await?
+        {
+            datasets.push((kind, connect(&site, kind == Kind::Txn).await?));
+        }
+        datasets
+    } else if args.stale && args.selection.kind.given().is_none() {
+        anyhow::bail!("only transactional keys have a recovery point on a standby: pass --txn or --raw with --stale");
+    } else {
+        args.selection.connect(&site, &range).await?
+    };
+    let clock = Clock::of(&datasets[0].1).await?;
     let mut destination = if is_stdout {
         Destination::stdout()?
     } else {
@@ -68,9 +89,11 @@ pub async fn run(global: &crate::Args, out: &mut Output<impl Write>, args: &Expo
     };
     // A command that fails before its first record prints nothing.
     let mut header = file::header(format);
-    let mut write = async |records: &[Record]| {
+    let mut write = async |kind: Kind, records: &[Record]| {
         destination.write(std::mem::take(&mut header)).await?;
-        destination.write(&file::print(records, format, global.hex)).await
+        destination
+            .write(&file::print(records, kind, clock.now(), format, global.hex))
+            .await
     };
 
     // A progress bar would mix with data that goes to the terminal.
@@ -83,22 +106,29 @@ pub async fn run(global: &crate::Args, out: &mut Output<impl Write>, args: &Expo
             print(notice);
         }
     };
-    let ((totals, is_complete), ts) = match args.from_store {
-        Some(store) => {
-            let keeps_ttl = args.selection.ttl() != Some(TtlPolicy::Drop);
-            let write = async |records: &[Record]| write(records).await.map_err(failed);
-            (replica::copy(&cluster, store, range, keeps_ttl, write).await?, None)
-        }
-        None => match export(&cluster, &range, args.selection.ttl(), args.stale, &notify, write).await {
-            Err(Error::Output(error)) => return Err(failed(error)),
-            exported => exported.map(|(totals, ts)| ((totals, true), ts))?,
-        },
-    };
+    let (mut totals, mut is_complete, mut ts) = (Totals::default(), true, None);
+    for (kind, cluster) in &datasets {
+        let mut write = async |records: &[Record]| write(*kind, records).await;
+        let part = match args.from_store {
+            Some(store) => {
+                let keeps_ttl = *kind == Kind::Txn || args.selection.ttl() != Some(TtlPolicy::Drop);
+                let write = async |records: &[Record]| write(records).await.map_err(failed);
+                let (part, is_whole) = replica::copy(cluster, store, range.clone(), keeps_ttl, write).await?;
+                is_complete &= is_whole;
+                part
+            }
+            None => match export(cluster, &range, args.selection.ttl(), args.stale, &notify, write).await {
+                Err(Error::Output(error)) => return Err(failed(error)),
+                exported => exported.inspect(|(_, snapshot)| ts = ts.or(*snapshot))?.0,
+            },
+        };
+        (totals.pairs, totals.bytes) = (totals.pairs + part.pairs, totals.bytes + part.bytes);
+    }
     destination.write(header).await.map_err(failed)?;
     destination.finish(args.yes).await.map_err(failed)?;
 
     if totals.pairs == 0 && !out.is_json() {
-        args.selection.report_empty();
+        eprintln!("found no keys");
     }
     let mut summary = totals_fields(totals, started);
     summary.extend(ts.map(|ts| ("snapshot_ts", ts.0.into())));

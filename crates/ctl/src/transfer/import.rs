@@ -1,5 +1,6 @@
 //! `import`: writes the records of a file or a pipe to the cluster.
 
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, Seek, SeekFrom, Write};
 use std::os::fd::AsFd;
@@ -8,7 +9,7 @@ use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail, ensure};
 use backup::Coverage;
-use base::{ByteSize, KeyRange, MonoTime, codec};
+use base::{ByteSize, KeyRange, MonoTime, WallTime, codec};
 use bytes::Bytes;
 use futures::future::join_all;
 use pd::role::Role;
@@ -17,8 +18,9 @@ use recovery::{Selection, breaks};
 use storage::ApiVersion;
 use tokio::sync::mpsc;
 
-use super::file::{Encoding, Format, ReadOptions, Reader};
-use super::{connect, totals_fields};
+use super::file::{Encoding, Format, ReadOptions, Reader, Row};
+use super::{Clock, connect, totals_fields};
+use crate::kind::{Kind, KindFlags};
 use crate::output::Output;
 use crate::progress::Progress;
 
@@ -33,20 +35,23 @@ const LOCK_OVERHEAD_BYTES: usize = 160;
 const EXAMPLES: &str = r#"Examples:
   ferrite ctl data import users.csv
   ferrite ctl data import legacy.csv --no-header --separator ';' --charset windows-1252
-  echo '{"key": "greeting", "value": "hello"}' | ferrite ctl data import - --txn"#;
+  echo '{"key": "greeting", "value": "hello"}' | ferrite ctl data import -"#;
 
 /// Load key-value pairs from CSV or JSON Lines, overwriting existing keys.
 ///
-/// The fields are `key`, `value`, and optionally `ttl` (seconds) and `encoding`. If a key repeats, its last value wins. A
-/// file is validated before anything is written, but a pipe is not. An import is not atomic, and is safe to repeat.
+/// The fields are `key`, `value`, and optionally `ttl` (seconds) or `expires_at`, `encoding` and `kind`. Keys are transactional
+/// unless their `kind` or a flag says otherwise. With --tuple, they are tuples, and so is a JSON array. Rows that have expired
+/// are left out.
+///
+/// If a key repeats, its last value wins. A file is validated before anything is written, but a pipe is not. An import is not
+/// atomic, and is safe to repeat.
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub struct ImportArgs {
     /// The file to read, or `-` for standard input.
     file: PathBuf,
-    /// Write transactional data, with one transaction per batch [default: raw data].
-    #[arg(long)]
-    txn: bool,
+    #[command(flatten)]
+    kind: KindFlags,
     /// Validate and count the records without connecting to a cluster.
     #[arg(long)]
     dry_run: bool,
@@ -62,35 +67,49 @@ pub async fn run(global: &crate::Args, out: &mut Output<impl Write>, args: &Impo
     let mut options = args.read.clone();
     options.format = options.format.or(Format::from_extension(&args.file));
     options.encoding = options.encoding.or(global.hex.then_some(Encoding::Hex));
+    options.has_tuples = global.tuple;
     let mut input = Input::open(&args.file, options).map_err(|error| anyhow!("cannot read {}: {error}", args.file.display()))?;
-    input.checks.is_txn = args.txn;
+    input.rules.given = args.kind.given();
     let mut totals = Totals::default();
-    if args.dry_run {
-        input.checks.entry_max = args.entry_max.or(Some(raftstore::Config::default().entry_max));
-        input.read(None, &mut totals).await?;
+    let expired = if args.dry_run {
+        let entry_max = args.entry_max.or(Some(raftstore::Config::default().entry_max));
+        for kind in [Kind::Txn, Kind::Raw] {
+            input.rules.checks.insert(
+                kind,
+                Checks {
+                    entry_max,
+                    is_txn: kind == Kind::Txn,
+                    ..Checks::default()
+                },
+            );
+        }
+        input.read(None, &mut totals).await?
     } else {
-        let cluster = connect(&crate::site(global), args.txn).await?;
-        input.checks.entry_max = match args.entry_max {
-            None => entry_max(&cluster).await?,
+        let (site, mut targets) = (crate::site(global), Targets::new());
+        let first = connect(&site, !args.kind.raw).await?;
+        let kinds = args.kind.kinds(first.pd(), global.keyspace.is_some()).await?;
+        let entry_max = match args.entry_max {
+            None => entry_max(&first).await?,
             given => given,
         };
-        input.checks.is_encoded = cluster.keyspace_id.is_some();
-        input.checks.has_expiry = cluster.supports_ttl().await? != Some(false);
-        input.checks.ttl_error = if args.txn {
-            let error = "TiKV does not support TTL on transactional keys: remove it";
-            cluster.pd().is_tikv().then_some(error)
-        } else {
-            let error = "API V1 does not support TTL on raw keys: remove it, pass --txn, or create the cluster with \
-                         --api-version v1ttl or v2";
-            (!input.checks.has_expiry).then_some(error)
-        };
-        if input.extent.is_some() {
-            input.validate(&cluster).await.context("nothing was imported")?;
+        (input.rules.default, input.rules.clock) = (kinds[0], Clock::of(&first).await?);
+        for kind in kinds {
+            let cluster = connect(&site, kind == Kind::Txn).await?;
+            input.rules.checks.insert(kind, Checks::of(&cluster, entry_max).await?);
+            targets.insert(kind, cluster);
         }
-        let outcome = input.read(Some(&cluster), &mut totals).await;
-        outcome.with_context(|| format!("the import stopped after {} pairs, and is safe to repeat", totals.pairs))?;
-    }
-    out.card(totals_fields(totals, started))?;
+        if input.extent.is_some() {
+            input
+                .validate(global, args.kind, &targets)
+                .await
+                .context("nothing was imported")?;
+        }
+        let outcome = input.read(Some(&targets), &mut totals).await;
+        outcome.with_context(|| format!("the import stopped after {} pairs, and is safe to repeat", totals.pairs))?
+    };
+    let mut summary = totals_fields(totals, started);
+    summary.insert(1, ("expired", expired.into()));
+    out.card(summary)?;
     Ok(true)
 }
 
@@ -121,6 +140,44 @@ async fn fenced_ranges(cluster: &Dataset, range: &KeyRange) -> Option<KeySet> {
     fenced
 }
 
+type Targets = BTreeMap<Kind, Dataset>;
+
+/// Decides where a row goes.
+#[derive(Clone)]
+struct Rules {
+    /// The kind of a flag, which overrides that of the rows.
+    given: Option<Kind>,
+    default: Kind,
+    checks: BTreeMap<Kind, Checks>,
+    clock: Clock,
+    /// The first kind that a row has named.
+    named: Option<Kind>,
+}
+
+impl Rules {
+    /// Returns `None` if the row has expired.
+    fn admit(&mut self, Row { kind, mut record, .. }: Row) -> anyhow::Result<Option<(Kind, Record)>> {
+        let first = *self.named.get_or_insert(kind.unwrap_or(self.default));
+        ensure!(
+            self.given.is_none() || kind.is_none_or(|kind| kind == first),
+            "the file has both kinds of keys, which could overwrite each other: omit --txn and --raw"
+        );
+        let kind = self.given.or(kind).unwrap_or(self.default);
+        if let Some(expires_at_ms) = record.expires_at.ms() {
+            let Some(left_ms) = expires_at_ms.checked_sub(self.clock.now().0).filter(|ms| *ms > 0) else {
+                return Ok(None);
+            };
+            record.ttl = Some(Duration::from_millis(left_ms));
+        }
+        let checks = self
+            .checks
+            .get(&kind)
+            .context("the key is transactional, but API V1TTL has only raw keys: pass --raw")?;
+        checks.check(&record)?;
+        Ok(Some((kind, record)))
+    }
+}
+
 /// What the target requires of a record.
 #[derive(Clone, Default)]
 struct Checks {
@@ -137,6 +194,28 @@ struct Checks {
 }
 
 impl Checks {
+    async fn of(cluster: &Dataset, entry_max: Option<ByteSize>) -> anyhow::Result<Checks> {
+        let (is_txn, has_expiry) = (cluster.is_txn(), cluster.supports_ttl().await? != Some(false));
+        let ttl_error = if is_txn {
+            cluster
+                .pd()
+                .is_tikv()
+                .then_some("TiKV does not support TTL on transactional keys: remove it")
+        } else {
+            let error = "API V1 does not support TTL on raw keys: remove it, pass --txn, or create the cluster with \
+                         --api-version v1ttl or v2";
+            (!has_expiry).then_some(error)
+        };
+        Ok(Checks {
+            ttl_error,
+            entry_max,
+            is_txn,
+            is_encoded: cluster.keyspace_id.is_some(),
+            has_expiry,
+            fenced: KeySet::default(),
+        })
+    }
+
     fn check(&self, record: &Record) -> anyhow::Result<()> {
         ensure!(
             !self.fenced.contains(&record.key),
@@ -171,14 +250,16 @@ struct Input {
     /// The offset and length of the data in a regular file. Other inputs can be read only once.
     extent: Option<(u64, u64)>,
     options: ReadOptions,
-    checks: Checks,
+    rules: Rules,
     has_warned: bool,
-    /// The lowest and the highest key that were validated.
-    bounds: Option<(Bytes, Bytes)>,
+    /// True if a row has a `kind`.
+    names_kinds: bool,
+    /// The lowest and the highest key of each kind that were validated.
+    bounds: BTreeMap<Kind, (Bytes, Bytes)>,
 }
 
 /// A chunk, and the number of input bytes read so far.
-type Parsed = (Chunk, usize);
+type Parsed = (Kind, Chunk, usize);
 
 impl Input {
     fn open(path: &Path, options: ReadOptions) -> io::Result<Input> {
@@ -195,53 +276,76 @@ impl Input {
             name,
             extent,
             options,
-            checks: Checks::default(),
+            rules: Rules {
+                given: None,
+                default: Kind::Txn,
+                checks: BTreeMap::new(),
+                clock: Clock::at(WallTime::now()),
+                named: None,
+            },
             has_warned: false,
-            bounds: None,
+            names_kinds: false,
+            bounds: BTreeMap::new(),
         })
     }
 
     /// Checks all records. Listing fences takes a request per region, so it is limited to the range of the file's keys.
-    async fn validate(&mut self, cluster: &Dataset) -> anyhow::Result<()> {
+    async fn validate(&mut self, global: &crate::Args, flags: KindFlags, targets: &Targets) -> anyhow::Result<()> {
         self.read(None, &mut Totals::default()).await?;
-        let Some((start, last)) = self.bounds.take() else {
-            return Ok(());
-        };
-        let end = KeyRange::key(last).end;
-        if let Some(fenced) = fenced_ranges(cluster, &KeyRange { start, end }).await {
-            self.checks.fenced = fenced;
+        let mut is_fenced = false;
+        for (kind, (start, last)) in std::mem::take(&mut self.bounds) {
+            let range = KeyRange {
+                start,
+                end: KeyRange::key(last).end,
+            };
+            if kind == Kind::Txn && !self.names_kinds {
+                flags.check(global, &range).await?;
+            }
+            if let Some(fenced) = fenced_ranges(&targets[&kind], &range).await {
+                self.rules.checks.entry(kind).or_default().fenced = fenced;
+                is_fenced = true;
+            }
+        }
+        if is_fenced {
             self.read(None, &mut Totals::default()).await?;
         }
         Ok(())
     }
 
-    /// Reads all records, and writes them if there is a `cluster`. `totals` is updated even after a failure.
-    async fn read(&mut self, cluster: Option<&Dataset>, totals: &mut Totals) -> anyhow::Result<()> {
+    /// Reads all records, and writes them if there are `targets`. `totals` is updated even after a failure. Returns the number of
+    /// rows that have expired.
+    async fn read(&mut self, targets: Option<&Targets>, totals: &mut Totals) -> anyhow::Result<u64> {
         let file = self.rewind().map_err(|error| anyhow!("cannot read {}: {error}", self.name))?;
-        let (options, checks) = (self.options.clone(), self.checks.clone());
+        let (options, rules) = (self.options.clone(), self.rules.clone());
         let (sender, mut chunks) = mpsc::channel(1);
-        let parser = base::thread::spawn("ctl-import", move || parse(Reader::new(file, options)?, checks, &sender));
+        let parser = base::thread::spawn("ctl-import", move || parse(Reader::new(file, options)?, rules, &sender));
 
-        let label = if cluster.is_some() { "import" } else { "validate" };
+        let label = if targets.is_some() { "import" } else { "validate" };
         let mut progress = Progress::start(label.to_owned(), self.extent.map_or(0, |(_, length)| length as usize));
-        while let Some((chunk, position)) = chunks.recv().await {
-            if let Some(cluster) = cluster {
-                target::write(cluster, &chunk.records).await?;
+        while let Some((kind, chunk, position)) = chunks.recv().await {
+            if let Some(targets) = targets {
+                target::write(&targets[&kind], &chunk.records).await?;
             } else {
-                let known = self.bounds.iter().flat_map(|(first, last)| [first, last]);
+                let known = self.bounds.get(&kind).into_iter().flat_map(|(first, last)| [first, last]);
                 let keys = chunk.records.iter().map(|record| &record.key).chain(known);
-                self.bounds = keys.clone().min().cloned().zip(keys.max().cloned());
+                let bounds = keys.clone().min().cloned().zip(keys.max().cloned());
+                self.bounds.extend(bounds.map(|bounds| (kind, bounds)));
             }
             totals.add(&chunk);
             progress.add_bytes(chunk.bytes as u64);
             progress.set(position);
         }
         drop(progress);
-        let warnings = parser.join().expect("the parser does not panic").context(self.name.clone())?;
+        let Report {
+            warnings,
+            expired,
+            names_kinds,
+        } = parser.join().expect("the parser does not panic").context(self.name.clone())?;
         if !std::mem::replace(&mut self.has_warned, true) {
             warnings.iter().for_each(|warning| eprintln!("{}: {warning}", self.name));
         }
-        Ok(())
+        self.names_kinds = names_kinds;
+        Ok(expired)
     }
 
     fn rewind(&mut self) -> io::Result<File> {
@@ -252,16 +356,35 @@ impl Input {
     }
 }
 
-/// Sends all records, waiting while the queue is full, and returns the reader's warnings.
-fn parse(mut reader: Reader<File>, checks: Checks, sender: &mpsc::Sender<Parsed>) -> anyhow::Result<Vec<String>> {
-    let mut chunk = Chunk::default();
-    while let Some((line, record)) = reader.next_record()? {
-        checks.check(&record).with_context(|| format!("line {line}"))?;
+/// What the parser has found besides the records.
+#[derive(Default)]
+struct Report {
+    warnings: Vec<String>,
+    expired: u64,
+    names_kinds: bool,
+}
+
+/// Sends all records, waiting while the queue is full.
+fn parse(mut reader: Reader<File>, mut rules: Rules, sender: &mpsc::Sender<Parsed>) -> anyhow::Result<Report> {
+    let (mut chunks, mut report) = (BTreeMap::<Kind, Chunk>::new(), Report::default());
+    while let Some(row) = reader.next_row()? {
+        let line = row.line;
+        report.names_kinds |= row.kind.is_some();
+        let Some((kind, record)) = rules.admit(row).with_context(|| format!("line {line}"))? else {
+            report.expired += 1;
+            continue;
+        };
+        let chunk = chunks.entry(kind).or_default();
         chunk.push(record);
         if chunk.is_full() {
-            sender.blocking_send((std::mem::take(&mut chunk), reader.position()))?;
+            sender.blocking_send((kind, std::mem::take(chunk), reader.position()))?;
         }
     }
-    sender.blocking_send((chunk, reader.position()))?;
-    Ok(reader.warnings)
+    for (kind, chunk) in chunks {
+        sender.blocking_send((kind, chunk, reader.position()))?;
+    }
+    Ok(Report {
+        warnings: reader.warnings,
+        ..report
+    })
 }

@@ -10,22 +10,21 @@ use std::cell::RefCell;
 use std::path::PathBuf;
 
 use anyhow::Context;
-use base::MonoTime;
-use client::{ClientOptions, KeyRange, Profile};
+use base::{MonoTime, WallTime};
+use client::{Api, ClientOptions, KeyRange, Profile};
 use recovery::Site;
-use recovery::transfer::{Comparison, Dataset, Error, Notice, Record, Totals, TtlPolicy};
+use recovery::transfer::{Comparison, Dataset, Notice, Record, Totals, TtlPolicy, has_keys};
 
+use crate::kind::{Kind, KindFlags};
 use crate::output::Field;
 use crate::progress::Progress;
 use crate::range::RangeFlags;
-use crate::text::Form;
 
 // The flags that select what `export` and `migrate` read.
 #[derive(Debug, clap::Args)]
 struct Selection {
-    /// Read transactional data, from one snapshot [default: raw data].
-    #[arg(long)]
-    txn: bool,
+    #[command(flatten)]
+    kind: KindFlags,
     #[command(flatten)]
     keys: RangeFlags,
     /// Whether to read the TTL of each raw key [default: keep, if the cluster supports TTLs].
@@ -70,29 +69,25 @@ impl Selection {
         })
     }
 
-    /// Suggests the other kind of data if the source is empty.
-    fn explain(&self, error: anyhow::Error) -> anyhow::Error {
-        if matches!(error.downcast_ref(), Some(Error::EmptySource)) {
-            self.report_empty();
+    /// Connects to the kinds of keys that a flag selects, or else to those that `range` has. There is at least one.
+    async fn connect(&self, site: &Site, range: &KeyRange) -> Result<Vec<(Kind, Dataset)>, anyhow::Error> {
+        let first = connect(site, !self.kind.raw).await?;
+        let kinds = self.kind.kinds(first.pd(), site.options.api != Api::V1).await?;
+        match kinds[..] {
+            [kind] if (kind == Kind::Txn) == first.is_txn() => return Ok(vec![(kind, first)]),
+            [kind] => return Ok(vec![(kind, connect(site, false).await?)]),
+            _ => {}
         }
-        error
-    }
-
-    fn range(&self, form: Form) -> anyhow::Result<KeyRange> {
-        let range = self.keys.range(form)?;
-        anyhow::ensure!(
-            range.end.is_empty() || range.start < range.end,
-            "--end must be greater than --start"
-        );
-        Ok(range)
-    }
-
-    fn report_empty(&self) {
-        if self.txn {
-            eprintln!("found no transactional keys; omit --txn for raw data")
-        } else {
-            eprintln!("found no raw keys; pass --txn for transactional data")
-        }
+        let raw = connect(site, false).await?;
+        let has_raw = has_keys(&raw, range)
+            .await
+            .context("look for raw keys; pass --txn to leave them out")?;
+        let has_txn = !has_raw
+            || has_keys(&first, range)
+                .await
+                .context("look for transactional keys; pass --raw to leave them out")?;
+        let found = [has_txn.then_some((Kind::Txn, first)), has_raw.then_some((Kind::Raw, raw))];
+        Ok(found.into_iter().flatten().collect())
     }
 }
 
@@ -153,6 +148,31 @@ fn totals_fields(totals: Totals, started: MonoTime) -> Vec<Field> {
         ("bytes", totals.bytes.into()),
         ("seconds", seconds.into()),
     ]
+}
+
+/// The time by which a cluster's keys expire. This machine's clock may differ.
+#[derive(Clone, Copy)]
+struct Clock {
+    time: WallTime,
+    read_at: MonoTime,
+}
+
+impl Clock {
+    async fn of(cluster: &Dataset) -> Result<Clock, client::Error> {
+        let time = cluster.expiry_clock().await?.time_of(cluster.pd().timestamp().await?);
+        Ok(Clock::at(time))
+    }
+
+    fn at(time: WallTime) -> Clock {
+        Clock {
+            time,
+            read_at: MonoTime::now(),
+        }
+    }
+
+    fn now(self) -> WallTime {
+        WallTime(self.time.0 + MonoTime::now().since(self.read_at).as_millis() as u64)
+    }
 }
 
 /// Also reads TiKV's TTL setting from its status ports.

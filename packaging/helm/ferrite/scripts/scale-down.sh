@@ -8,7 +8,7 @@ remaining() {
   local store
   ferrite ctl --json store | while read -r store; do
     if [[ $store =~ \"address\":\"[^.\"]*-([0-9]+)\."$DOMAIN": ]] && ((BASH_REMATCH[1] >= kept)); then
-      [[ $store =~ \"id\":([0-9]+).*\"state\":\"([a-z]+)\" ]]
+      [[ $store =~ \"id\":\"([0-9]+).*\"state\":\"([a-z]+)\" ]]
       [[ ${BASH_REMATCH[2]} == removed ]] || echo "${BASH_REMATCH[1]} ${BASH_REMATCH[2]}"
     fi
   done
@@ -16,7 +16,7 @@ remaining() {
 
 stores=$(remaining)
 while read -r id state; do
-  [[ -z $id || $state == leaving ]] || ferrite ctl store drain "$id"
+  [[ -z $id || $state == draining ]] || ferrite ctl store drain "$id"
 done <<<"$stores"
 
 # A PD election makes a request fail, which is no reason to give up.

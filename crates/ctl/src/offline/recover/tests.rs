@@ -113,7 +113,7 @@ fn run(lost: &[u64], dirs: &[&TempDir], reports: Vec<PathBuf>) -> anyhow::Result
         reports,
         data_dirs: dirs.iter().map(|dir| dir.path().to_owned()).collect(),
     };
-    recover(&mut Output::new(std::io::sink(), false, Form::Plain), &args, open)
+    recover(&mut Output::new(std::io::sink(), false, Form::Escaped), &args, open)
 }
 
 fn stored_region(dir: &TempDir) -> Region {
@@ -166,11 +166,11 @@ fn regions_lists_every_store_that_recovery_asks_for() {
     let mut printed = Vec::new();
     show::regions(
         &open(crashed.path()).unwrap(),
-        &mut Output::new(&mut printed, true, Form::Plain),
+        &mut Output::new(&mut printed, true, Form::Escaped),
     )
     .unwrap();
     let row: serde_json::Value = serde_json::from_slice(&printed).unwrap();
-    assert_eq!((&row["stores"], &row["conf_ver"]), (&json!([1, 2, 3]), &json!(4)));
+    assert_eq!((&row["stores"], &row["conf_ver"]), (&json!(["1", "2", "3"]), &json!(4)));
 
     assert!(run(&[2, 3], &[&crashed], Vec::new()).unwrap());
     assert_eq!(stored_region(&crashed).peers, [peer(1)]);

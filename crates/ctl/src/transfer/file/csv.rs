@@ -10,10 +10,13 @@ use anyhow::{Context, bail, ensure};
 
 use super::lines::{Lines, RECORD_BYTES_MAX};
 use super::{Fields, ReadOptions, Record};
+use crate::kind::Kind;
 use crate::text::{Form, excerpt};
 
-pub const HEADER: &str = "key,value,ttl,encoding\n";
-const COLUMNS: [&str; 4] = ["key", "value", "ttl", "encoding"];
+pub const HEADER: &str = "key,value,expires_at,encoding,kind\n";
+const COLUMNS: [&str; 6] = ["key", "value", "ttl", "encoding", "expires_at", "kind"];
+/// A file without a header has only the first columns.
+const UNNAMED_COLUMNS: usize = 4;
 const SEPARATORS: [char; 4] = [',', ';', '\t', '|'];
 const LINE_ENDS: [char; 2] = ['\r', '\n'];
 /// The header must be among this many lines that are not blank.
@@ -27,7 +30,9 @@ pub(super) struct Layout {
     separator: char,
     trim: bool,
     /// The position of each of [`COLUMNS`].
-    positions: [Option<usize>; 4],
+    positions: [Option<usize>; COLUMNS.len()],
+    /// The columns without a name, which must be blank.
+    unnamed: Vec<usize>,
     width: usize,
     /// The header line without its terminator, or empty.
     header: String,
@@ -46,19 +51,28 @@ impl Layout {
             return Layout::without_header(&first, options).with_context(|| format!("line {first_number}"));
         }
         let separators = options.separator.map_or(SEPARATORS.to_vec(), |separator| vec![separator]);
+        let mut above = Vec::<(u64, String)>::new();
         for _ in 0..HEADER_LINES_MAX {
             let Some(line) = lines.next_nonblank()? else { break };
             for &separator in &separators {
-                let layout = Layout::from_header(&line, separator, options.trim, warnings);
-                if let Some(layout) = layout.with_context(|| format!("line {}", lines.number()))? {
-                    return Ok(layout);
+                let layout = Layout::from_header(&line, separator, options);
+                let Some(layout) = layout.with_context(|| format!("line {}", lines.number()))? else {
+                    continue;
+                };
+                for (number, title) in above {
+                    let (cells, title) = (
+                        split(&title, separator, true, || Ok(None)).unwrap_or_default(),
+                        excerpt(title.trim()),
+                    );
+                    ensure!(
+                        cells.iter().filter(|cell| !cell.is_empty()).count() < 2,
+                        "line {number} is above the header, but has several fields: {title}; move it below the header, or remove it"
+                    );
+                    warnings.push(format!("skipped line {number} above the header: {title}"));
                 }
+                return Ok(layout);
             }
-            warnings.push(format!(
-                "skipped line {} above the header: {}",
-                lines.number(),
-                excerpt(line.trim())
-            ));
+            above.push((lines.number(), line));
         }
         bail!(
             "line {first_number}: expected a header with the columns `key` and `value`, found {}: add one, or pass \
@@ -68,28 +82,42 @@ impl Layout {
     }
 
     /// Returns `None` if `line` is not a header with this separator.
-    fn from_header(line: &str, separator: char, trim: bool, warnings: &mut Vec<String>) -> anyhow::Result<Option<Layout>> {
+    fn from_header(line: &str, separator: char, options: &ReadOptions) -> anyhow::Result<Option<Layout>> {
+        let (trim, mut unnamed) = (options.trim, Vec::new());
         let cells = |trim| split(line, separator, trim, || Ok(None)).unwrap_or_default();
         let names: Vec<String> = cells(true).iter().map(|name| name.trim().to_lowercase()).collect();
-        let positions = COLUMNS.map(|column| names.iter().position(|name| name == column));
+        let is_ignored = |column: &str| {
+            options
+                .ignore_column
+                .iter()
+                .any(|ignored| ignored.trim().eq_ignore_ascii_case(column))
+        };
+        let positions = COLUMNS.map(|column| names.iter().position(|name| name == column).filter(|_| !is_ignored(column)));
         let [Some(_), Some(_), ..] = positions else { return Ok(None) };
         let width = names.iter().rposition(|name| !name.is_empty()).map_or(0, |last| last + 1);
         for (position, name) in names[..width].iter().enumerate() {
-            if !positions.contains(&Some(position)) {
-                ensure!(!COLUMNS.contains(&name.as_str()), "the column `{name}` appears twice");
-                // Ignoring a column such as `TTL (ms)` would make its keys permanent.
-                ensure!(
-                    positions[2].is_some() || !name.starts_with("ttl"),
-                    "the column {} is ambiguous: name it `ttl` if it holds seconds, or remove it",
-                    excerpt(name)
-                );
-                warnings.push(format!("ignored column {}: {}", position + 1, excerpt(name)));
+            if positions.contains(&Some(position))
+                || options
+                    .ignore_column
+                    .iter()
+                    .any(|ignored| ignored.trim().to_lowercase() == *name)
+            {
+                continue;
             }
+            ensure!(!COLUMNS.contains(&name.as_str()), "the column `{name}` appears twice");
+            ensure!(
+                name.is_empty(),
+                "the column {} is none of {}: rename it, or pass --ignore-column with its name",
+                excerpt(name),
+                COLUMNS.join(", ")
+            );
+            unnamed.push(position);
         }
         Ok(Some(Layout {
             separator,
             trim,
             positions,
+            unnamed,
             width,
             header: line.trim_end_matches(LINE_ENDS).to_owned(),
             is_padded: cells(trim) != cells(true),
@@ -113,8 +141,9 @@ impl Layout {
         Ok(Layout {
             separator,
             trim: options.trim,
-            positions: [0, 1, 2, 3].map(Some),
-            width: cells.map_or(COLUMNS.len(), |cells| cells.len().min(COLUMNS.len())),
+            positions: std::array::from_fn(|at| (at < UNNAMED_COLUMNS).then_some(at)),
+            unnamed: Vec::new(),
+            width: cells.map_or(UNNAMED_COLUMNS, |cells| cells.len().min(UNNAMED_COLUMNS)),
             header: String::new(),
             is_padded: false,
             cells_min: None,
@@ -137,9 +166,20 @@ impl Layout {
             "expected {width} fields, found {}: put quotes around a field that contains {separator:?}",
             last + 1
         );
+        if let Some(at) = self
+            .unnamed
+            .iter()
+            .find(|at| cells.get(**at).is_some_and(|cell| !cell.trim().is_empty()))
+        {
+            bail!(
+                "field {} is in a column without a name: name it, or pass --ignore-column ''",
+                at + 1
+            );
+        }
         let (count, expected) = (cells.len(), self.cells_min.unwrap_or(width).min(width));
         self.cells_min = Some(self.cells_min.map_or(count, |fewest| fewest.min(count)));
-        let [key, value, ttl, encoding] = self.positions.map(|position| cells.get_mut(position?).map(std::mem::take));
+        let [key, value, ttl, encoding, expires_at, kind] =
+            self.positions.map(|position| cells.get_mut(position?).map(std::mem::take));
         let (Some(key), Some(value)) = (key, value) else {
             bail!(
                 "expected a key and a value separated by {separator:?}, found {}",
@@ -148,8 +188,9 @@ impl Layout {
         };
         // A row that is cut off just before its encoding has all its cells, but would be stored without being decoded.
         let lacks_encoding = self.positions[3] == Some(count - 1) && encoding.as_deref() == Some("");
+        let lacks_kind = self.positions[5] == Some(count - 1) && kind.as_deref() == Some("");
         ensure!(
-            !lines.is_unterminated() || (count >= expected && !(lacks_encoding && looks_encoded([&key, &value]))),
+            !lines.is_unterminated() || (count >= expected && !lacks_kind && !(lacks_encoding && looks_encoded([&key, &value]))),
             "the file ends in the middle of this row, so it may be cut off: if it is complete, add a line break at its end"
         );
         ensure!(
@@ -159,7 +200,10 @@ impl Layout {
         );
         Ok(Some(Fields {
             key,
+            is_array: false,
             value,
+            expires_at: expires_at.unwrap_or_default(),
+            kind: kind.unwrap_or_default(),
             ttl: ttl.unwrap_or_default(),
             encoding: encoding.unwrap_or_default(),
         }))
@@ -227,7 +271,7 @@ fn split(
     }
 }
 
-pub(super) fn print(record: &Record, hex: bool, out: &mut String) {
+pub(super) fn print(record: &Record, expires_at: Option<String>, kind: Kind, hex: bool, out: &mut String) {
     let pair = [&record.key[..], &record.value[..]];
     let (cells, encoding): ([Cow<str>; 2], _) = match pair.map(literal) {
         _ if hex => (pair.map(|bytes| Form::Hex.print(bytes).into()), "hex"),
@@ -242,8 +286,8 @@ pub(super) fn print(record: &Record, hex: bool, out: &mut String) {
             out.extend([&cell, ","])
         }
     }
-    out.extend(record.ttl.map(|ttl| ttl.as_secs().to_string()));
-    out.extend([",", encoding, "\n"]);
+    out.extend(expires_at);
+    out.extend([",", encoding, ",", kind.name(), "\n"]);
 }
 
 /// Returns the bytes as text if they need no escapes.

@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
 use super::{Fields, Record};
+use crate::kind::Kind;
 use crate::text::Form;
 
 #[derive(Deserialize)]
@@ -21,6 +22,9 @@ struct Parsed<'a> {
     ttl: Option<&'a RawValue>,
     #[serde(alias = "Encoding", alias = "ENCODING")]
     encoding: Option<String>,
+    #[serde(borrow)]
+    expires_at: Option<&'a RawValue>,
+    kind: Option<String>,
 }
 
 #[derive(Serialize)]
@@ -28,9 +32,10 @@ struct Printed<'a> {
     key: Cow<'a, str>,
     value: Cow<'a, str>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    ttl: Option<u64>,
+    expires_at: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     encoding: Option<&'static str>,
+    kind: &'static str,
 }
 
 pub(super) fn parse(line: &str) -> anyhow::Result<Fields> {
@@ -44,8 +49,12 @@ pub(super) fn parse(line: &str) -> anyhow::Result<Fields> {
         let cause = error.to_string().replace(" at line 1 column ", " at column ");
         anyhow!("expected one JSON object per line, with `key` and `value`: {cause}")
     })?;
+    let key = parsed.key.context("`key` is missing or null")?;
     Ok(Fields {
-        key: text(parsed.key.context("`key` is missing or null")?)?,
+        key: text(key)?,
+        is_array: key.get().starts_with('['),
+        expires_at: parsed.expires_at.map(text).transpose()?.unwrap_or_default(),
+        kind: parsed.kind.unwrap_or_default(),
         value: text(parsed.value.context("`value` is missing or null")?)?,
         ttl: parsed.ttl.map(text).transpose()?.unwrap_or_default(),
         encoding: parsed.encoding.unwrap_or_default(),
@@ -62,19 +71,19 @@ fn text(json: &RawValue) -> anyhow::Result<String> {
     }
 }
 
-pub(super) fn print(record: &Record, hex: bool, out: &mut String) {
+pub(super) fn print(record: &Record, expires_at: Option<String>, kind: Kind, hex: bool, out: &mut String) {
     let pair = [&record.key[..], &record.value[..]];
     let ([key, value], encoding) = match pair.map(str::from_utf8) {
         _ if hex => (pair.map(|bytes| Form::Hex.print(bytes).into()), Some("hex")),
         [Ok(key), Ok(value)] => ([key.into(), value.into()], key.is_empty().then_some("text")),
         _ => (pair.map(|bytes| BASE64_STANDARD.encode(bytes).into()), Some("base64")),
     };
-    let ttl = record.ttl.map(|ttl| ttl.as_secs());
     let printed = Printed {
         key,
         value,
-        ttl,
+        expires_at,
         encoding,
+        kind: kind.name(),
     };
     out.push_str(&serde_json::to_string(&printed).expect("strings and integers serialize"));
     out.push('\n');

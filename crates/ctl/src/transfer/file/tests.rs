@@ -12,9 +12,21 @@ struct Cli {
 fn read(input: impl AsRef<[u8]>, flags: &str) -> anyhow::Result<Vec<Record>> {
     let cli = Cli::try_parse_from(["import"].into_iter().chain(flags.split_whitespace()))?;
     let mut reader = Reader::new(input.as_ref(), cli.options)?;
-    std::iter::from_fn(|| reader.next_record().transpose())
-        .map(|next| Ok(next?.1))
+    std::iter::from_fn(|| reader.next_row().transpose())
+        .map(|next| Ok(next?.record))
         .collect()
+}
+
+fn print(records: &[Record], format: Format, hex: bool) -> String {
+    super::print(records, Kind::Txn, WallTime(0), format, hex)
+}
+
+/// Returns a record as an export has it.
+fn exported(key: impl Into<Bytes>, value: impl Into<Bytes>, expires_at_ms: u64) -> Record {
+    Record {
+        expires_at: Expiry::from_ms(expires_at_ms),
+        ..record(key, value, 0)
+    }
 }
 
 fn record(key: impl Into<Bytes>, value: impl Into<Bytes>, ttl: u64) -> Record {
@@ -35,7 +47,7 @@ fn files_are_read_as_people_save_them() {
         ("ttl\tvalue\tkey\r0\t007\ta\r1m\tx,y\té\r", ""),
         (
             "sep=|\n\"Users, 2024\n\n|key|value|note|ttl||\n1|a|007|n|||\n||||\n \n2|é|x,y||60.0\n",
-            "",
+            "--ignore-column Note --ignore-column=",
         ),
         ("key , value, ttl\na , 007,\né, \"x,y\" , 60\n", "--trim"),
         ("a;007;\né;x,y;60\n", "--no-header"),
@@ -60,14 +72,34 @@ fn files_are_read_as_people_save_them() {
 
 #[test]
 fn skipped_and_suspicious_parts_are_reported() {
-    let mut reader = Reader::new(&b"Users\nkey,value,note\na,1,x\nTotal,1\n"[..], ReadOptions::default()).unwrap();
-    while reader.next_record().unwrap().is_some() {}
+    let mut reader = Reader::new(&b"Users\nkey,value\na,1\nTotal,1\n"[..], ReadOptions::default()).unwrap();
+    while reader.next_row().unwrap().is_some() {}
     let expected = [
         "skipped line 1 above the header: \"Users\"",
-        "ignored column 3: \"note\"",
         "line 4 looks like a total row, but is treated as data",
     ];
     assert_eq!(reader.warnings, expected);
+}
+
+#[test]
+fn a_key_can_be_a_tuple() {
+    let expected = record(client::tuple::pack(("user", 42)), "Ada", 0);
+    assert_eq!(
+        read(r#"{"key": ["user", 42], "value": "Ada"}"#, "").unwrap(),
+        std::slice::from_ref(&expected)
+    );
+    let options = ReadOptions {
+        has_tuples: true,
+        ..ReadOptions::default()
+    };
+    let mut reader = Reader::new(&b"key;value\n('user', 42);Ada\n"[..], options).unwrap();
+    assert_eq!(reader.next_row().unwrap().unwrap().record, expected);
+}
+
+#[test]
+fn the_ttl_of_a_raw_key_is_exported_as_a_time() {
+    let text = super::print(&[record("a", "1", 60)], Kind::Raw, WallTime(1500), Format::Csv, false);
+    assert_eq!(text, "a,1,1970-01-01T00:01:01.500Z,,raw\n");
 }
 
 #[test]
@@ -88,7 +120,17 @@ fn errors_name_the_line_and_the_cause() {
     let cases: &[(&[u8], &str, &str)] = &[
         (b"\na,1\n", "", "line 2: expected a header"),
         (b"key,value,Value\n", "", "line 1: the column `value` appears twice"),
-        (b"key,value,TTL (ms)\n", "", "line 1: the column \"ttl (ms)\" is ambiguous"),
+        (b"key,value,TTL (ms)\n", "", "line 1: the column \"ttl (ms)\" is none of"),
+        (b"key,value,expires\n", "", "line 1: the column \"expires\" is none of"),
+        (b",key,value\n0,a,1\n", "", "line 2: field 1 is in a column without a name"),
+        (b"Users\na,1\nkey,value\nb,2\n", "", "line 2 is above the header"),
+        (
+            b"key,value,expires_at\na,1,2026-12-28 14:03\n",
+            "",
+            "line 2: invalid expires_at",
+        ),
+        (b"key,value,ttl,expires_at\na,1,5,7\n", "", "line 2: the row has both"),
+        (br#"{"key":["a",1.5],"value":"1"}"#, "", "line 1: invalid key"),
         (
             b"key,value\r\na,\"1\r\n2\"\r\nb,1,5\r\n",
             "",
@@ -130,7 +172,7 @@ fn characters_and_line_ends_can_span_blocks() {
 
 #[test]
 fn a_cut_export_never_yields_a_wrong_record() {
-    for last in [record("key", "1500", 3600), record(&b"k\xff"[..], "a,\"b\"\nc", 0)] {
+    for last in [exported("key", "1500", 3600), record(&b"k\xff"[..], "a,\"b\"\nc", 0)] {
         let records = [record("a", "1", 0), last];
         for (format, hex) in [(Format::Csv, false), (Format::Csv, true), (Format::Jsonl, false)] {
             let text = header(format).to_owned() + &print(&records, format, hex);
@@ -162,7 +204,7 @@ fn exported_cells_are_not_formulas() {
     ] {
         assert_eq!(
             print(&[record(text, text, 0)], Format::Csv, false),
-            format!("{cell},{cell},,{encoding}\n")
+            format!("{cell},{cell},,{encoding},txn\n")
         );
     }
 }
@@ -175,7 +217,7 @@ fn awkward_bytes() -> impl Strategy<Value = Vec<u8>> {
 proptest! {
     #[test]
     fn any_bytes_survive_a_round_trip(rows in prop::collection::vec((awkward_bytes(), awkward_bytes(), 0..3u64), 0..20)) {
-        let records: Vec<Record> = rows.into_iter().map(|(key, value, ttl)| record(key, value, ttl)).collect();
+        let records: Vec<Record> = rows.into_iter().map(|(key, value, expiry)| exported(key, value, expiry)).collect();
         for format in [Format::Csv, Format::Jsonl] {
             for hex in [false, true] {
                 let text = header(format).to_owned() + &print(&records, format, hex);
