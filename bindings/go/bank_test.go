@@ -36,19 +36,11 @@ type transfer struct {
 // in a receipt, so the data shows how often it was committed.
 func TestBank(t *testing.T) {
 	t.Parallel()
-	t.Run("with tokens", func(t *testing.T) { equal(t, runBank(t, withTokens, ""), 0) })
-	t.Run("with markers", func(t *testing.T) { equal(t, runBank(t, withoutTokens, "markers/"), 0) })
-	t.Run("without markers", func(t *testing.T) { equal(t, runBank(t, withoutTokens, "") > 0, true) })
-}
-
-// runBank returns the number of transfers that were reported as undetermined.
-func runBank(t *testing.T, as release, markerPrefix string) (undetermined int) {
-	t.Parallel()
 	ctx, cancel := context.WithTimeout(t.Context(), 10*time.Minute)
 	defer cancel()
 	server := ferritetest.Start(t)
 	direct, network := server.Open(t), &lossyNetwork{}
-	db := open(t, markerPrefix, proxy(t, server, as(network.handle)), proxy(t, server, as(network.handle)))
+	db := open(t, proxy(t, server, network.handle), proxy(t, server, network.handle))
 	var balances [accounts]int64
 	for account := range balances {
 		balances[account] = must(direct.Apply(ctx, nil, ferrite.Add(accountKey(account), initialBalance))).Counters[0]
@@ -72,9 +64,7 @@ func runBank(t *testing.T, as release, markerPrefix string) (undetermined int) {
 	final := direct.Snapshot()
 	for _, transfer := range transfers {
 		commits := must(number(ctx, final, transfer.receipt()))
-		if errors.Is(transfer.err, ferrite.ErrUndetermined) && commits <= 1 {
-			undetermined++
-		} else if transfer.err != nil || commits != 1 {
+		if transfer.err != nil || commits != 1 {
 			t.Errorf("transfer %d was committed %d times, and returned %v", transfer.id, commits, transfer.err)
 		}
 		balances[transfer.from] -= commits * transfer.amount
@@ -83,9 +73,8 @@ func runBank(t *testing.T, as release, markerPrefix string) (undetermined int) {
 	for account, balance := range balances {
 		equal(t, must(number(ctx, final, accountKey(account))), balance)
 	}
-	t.Logf("%d transfers, %d undetermined, %d lost responses to commits", len(transfers), undetermined, network.lostCommits.Load())
+	t.Logf("%d transfers, %d lost responses to commits", len(transfers), network.lostCommits.Load())
 	equal(t, network.lostCommits.Load() > 0, true)
-	return undetermined
 }
 
 func work(ctx context.Context, db *ferrite.DB, worker int, done chan<- transfer) {

@@ -29,7 +29,7 @@ type Applied struct {
 // Apply commits all mutations if all checks hold, atomically and at most once. Otherwise it fails with [ErrCheckFailed].
 // The checks see the state before the mutations, and a key can have one mutation. Concurrent batches do not conflict.
 func (db *DB) Apply(ctx context.Context, checks []Check, mutations ...Mutation) (Applied, error) {
-	return db.write(ctx, newBatch(checks, mutations...), db.markerPrefix)
+	return db.write(ctx, newBatch(checks, mutations...))
 }
 
 // Put sets key.

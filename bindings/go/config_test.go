@@ -16,7 +16,7 @@ func TestTLSAndProfiles(t *testing.T) {
 	server, ctx := ferritetest.Start(t, "--tls", "--api-version", "v2"), t.Context()
 	// This directory has the certificates of another cluster.
 	dir := t.TempDir()
-	must(ctl(t, "certificates", "--dir", dir, "app").Output())
+	must(ctl(t, "security", "certificates", "--dir", dir, "app").Output())
 	put := func(ca, keyspace string) error {
 		config := ferrite.Config{Endpoints: []string{server.Endpoint}, Keyspace: keyspace, Timeout: time.Minute}
 		config.TLS = must(ferrite.LoadTLS(ca, server.TLS.Cert, server.TLS.Key))
@@ -25,7 +25,7 @@ func TestTLSAndProfiles(t *testing.T) {
 	is(t, put(server.TLS.CA, "DEFAULT"), nil)
 	is(t, put(server.TLS.CA, "missing"), ferrite.ErrConfiguration)
 	is(t, put(dir+"/ca.pem", "DEFAULT"), ferrite.ErrConfiguration)
-	is(t, errorOf(open(t, "", server.Endpoint).Timestamp(ctx)), ferrite.ErrConfiguration)
+	is(t, errorOf(open(t, server.Endpoint).Timestamp(ctx)), ferrite.ErrConfiguration)
 
 	profile := dir + "/app.profile"
 	write := func(text string) { is(t, os.WriteFile(profile, []byte(text), 0o600), nil) }
@@ -33,12 +33,12 @@ func TestTLSAndProfiles(t *testing.T) {
 	head := "# for a test\nendpoints = 127.0.0.1:0\nentry-endpoints = " + server.Endpoint + "\nkeyspace = DEFAULT\nlater = 1\n"
 	identity, ca := read(server.TLS.Cert)+read(server.TLS.Key), read(server.TLS.CA)
 	write(head + read(dir+"/app.pem") + read(dir+"/app.key") + ca)
-	db := open(t, "", profile)
+	db := open(t, profile)
 	is(t, errorOf(db.Get(ctx, []byte("a"))), ferrite.ErrConfiguration)
 	write("\ufeff" + strings.ReplaceAll(head+identity+ca, "\n", "\r\n"))
 	equal(t, string(must(db.Get(ctx, []byte("a")))), "1")
 
-	unconnected := open(t, "", profile)
+	unconnected := open(t, profile)
 	quoted := strings.Replace(head, "DEFAULT", `"DEFAULT"`, 1) + identity + ca
 	for _, invalid := range []string{"", head, head + identity, "secret\n" + head, head + head + identity + ca, quoted} {
 		write(invalid)

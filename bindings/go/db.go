@@ -8,7 +8,6 @@
 package ferrite
 
 import (
-	"bytes"
 	"cmp"
 	"context"
 	"crypto/tls"
@@ -26,19 +25,15 @@ type Config struct {
 	Keyspace string
 	// TLS enables HTTPS. See [LoadTLS].
 	TLS *tls.Config
-	// Timeout limits each call and each page of a scan, including retries. Settling a write can take as long again.
-	// The default is 10 seconds.
+	// Timeout limits each call and each page of a scan, including retries. A transfer that makes progress continues beyond it.
+	// Settling a write can take as long again. The default is 10 seconds.
 	Timeout time.Duration
-	// MarkerPrefix is needed only with a cluster before 0.6, which has no commit tokens. Each write then also stores a small key
-	// with this prefix for an hour, which settles a lost response. Choose one that you may write, outside what you scan or watch.
-	MarkerPrefix []byte
 }
 
 // A DB is a cluster, or one of its keyspaces. It is safe for concurrent use. Each of its reads sees the latest data.
 type DB struct {
-	transport    *transport
-	turns        *turns
-	markerPrefix []byte
+	transport *transport
+	turns     *turns
 	// lifetime ends with Close.
 	lifetime context.Context
 	end      context.CancelFunc
@@ -50,10 +45,7 @@ func Open(config Config) (*DB, error) {
 	if err != nil {
 		return nil, err
 	}
-	db := &DB{
-		transport:    newTransport(config.Endpoints, config.Keyspace, cmp.Or(config.Timeout, defaultTimeout), tlsSource),
-		markerPrefix: bytes.Clone(config.MarkerPrefix),
-	}
+	db := &DB{transport: newTransport(config.Endpoints, config.Keyspace, cmp.Or(config.Timeout, defaultTimeout), tlsSource)}
 	db.turns = newTurns(db.transport)
 	db.lifetime, db.end = context.WithCancel(context.Background())
 	return db, nil
@@ -69,9 +61,17 @@ func (db *DB) Close() error {
 
 // Timestamp returns a timestamp that is greater than all earlier ones of the cluster.
 func (db *DB) Timestamp(ctx context.Context) (uint64, error) {
-	var response readResponse
+	now, err := db.now(ctx)
+	return now.TS, err
+}
+
+func (db *DB) now(ctx context.Context) (Checkpoint, error) {
+	var response struct {
+		TS        uint64 `json:"ts,string"`
+		ClusterID uint64 `json:"cluster_id,string"`
+	}
 	err := db.read(ctx, "timestamp", struct{}{}, &response)
-	return response.TS, err
+	return Checkpoint(response), err
 }
 
 func (db *DB) read(ctx context.Context, route string, request, response any) error {

@@ -39,7 +39,7 @@ var hints = map[error]string{
 	ErrCheckFailed:   "nothing was changed; Check and Current say why",
 	ErrConflict:      "repeat the transaction from its first read",
 	ErrUnavailable:   "nothing was changed; try again later",
-	ErrUndetermined:  "do not repeat the write; pass Token to Outcome, or read the keys if there is no token",
+	ErrUndetermined:  "do not repeat the write; pass Token to Outcome",
 	ErrLocked:        "wait longer, or try again later",
 	ErrLeaseLost:     "another holder may have run at the same time; check the work that was not guarded",
 	ErrTooOld:        "start again with a new snapshot",
@@ -59,11 +59,11 @@ type Error struct {
 	Key []byte
 	// Check is the position of the first check that failed.
 	Check int
-	// Current is what the key of that check held, without its expiry, or nil if it was absent.
+	// Current is what the key of that check held, or nil if it was absent.
 	Current *Entry
-	// Token identifies an undetermined write for [DB.Outcome]. It can be empty if the cluster is older than 0.6.
+	// Token identifies an undetermined write for [DB.Outcome].
 	Token string
-	// Reason is the cluster's error code, such as "no_space". It is empty if the error has none.
+	// Reason is the error's code, such as "no_space". It is empty if the error has none.
 	Reason string
 
 	// also is a second error that this one matches.

@@ -180,7 +180,7 @@ func (l *Lock) acquireUnlessCancelled(ctx context.Context, db *DB) (time.Time, e
 // acquire returns when the last successful put was sent. A TTL counts from its commit, which is later.
 func (l *Lock) acquire(ctx context.Context, db *DB) (time.Time, error) {
 	sent := time.Now()
-	applied, err := db.write(ctx, l.putIf(Absent(l.key)), nil)
+	applied, err := db.write(ctx, l.putIf(Absent(l.key)))
 	if failed := asKind(err, ErrCheckFailed); failed != nil && failed.Current != nil {
 		return sent, taken(l.key, failed.Current.Value)
 	}

@@ -55,7 +55,7 @@ func TestLockSurvivesALostResponseInEachStep(t *testing.T) {
 	server := ferritetest.Start(t)
 	var acquisitions, releases, renewals atomic.Int32
 	renewed := make(chan struct{})
-	db := open(t, "", proxy(t, server, func(m *message) {
+	db := open(t, proxy(t, server, func(m *message) {
 		status, body := m.deliver()
 		step := &renewals
 		if m.has(`"exists"`) {
@@ -90,7 +90,7 @@ func TestCancelledAcquisitionIsReleasedAlthoughItArrivesLate(t *testing.T) {
 	server, options := ferritetest.Start(t), ferrite.LockOptions{TTL: time.Hour, Wait: 20 * time.Second}
 	ctx, cancel := context.WithCancel(t.Context())
 	arrived := make(chan struct{})
-	db := open(t, "", proxy(t, server, func(m *message) {
+	db := open(t, proxy(t, server, func(m *message) {
 		if m.has(`"exists"`) {
 			defer close(arrived)
 			cancel()
@@ -108,7 +108,7 @@ func TestHolderThatIsCutOffLosesItsLock(t *testing.T) {
 	t.Parallel()
 	server, ctx := ferritetest.Start(t), t.Context()
 	var isCutOff atomic.Bool
-	db := open(t, "", proxy(t, server, func(m *message) {
+	db := open(t, proxy(t, server, func(m *message) {
 		if isCutOff.Load() {
 			<-m.ctx.Done()
 		} else {

@@ -46,25 +46,6 @@ func proxy(t *testing.T, server *ferritetest.Server, handle func(*message)) stri
 	return listener.Listener.Addr().String()
 }
 
-// withoutTokens makes the server look like release 0.5.
-func withoutTokens(handle func(*message)) func(*message) {
-	return func(m *message) {
-		if m.headers.Del("Ferrite-Next-Token"); m.route == "token" {
-			m.answer(http.StatusNotFound, `{"error": {"code": "not_found", "message": "no such operation", "retryable": false}}`)
-		} else {
-			handle(m)
-		}
-	}
-}
-
-// withTokens is for tests that run with both kinds of server.
-func withTokens(handle func(*message)) func(*message) {
-	return handle
-}
-
-// A release is withTokens or withoutTokens.
-type release func(handle func(*message)) func(*message)
-
 func (m *message) isWrite() bool {
 	return m.route == "apply" || m.route == "commit"
 }
@@ -104,8 +85,8 @@ func (m *message) forward() {
 	m.answer(response.StatusCode, string(must(io.ReadAll(response.Body))))
 }
 
-func open(t *testing.T, markerPrefix string, endpoints ...string) *ferrite.DB {
-	db := must(ferrite.Open(ferrite.Config{Endpoints: endpoints, Timeout: time.Minute, MarkerPrefix: []byte(markerPrefix)}))
+func open(t *testing.T, endpoints ...string) *ferrite.DB {
+	db := must(ferrite.Open(ferrite.Config{Endpoints: endpoints, Timeout: time.Minute}))
 	t.Cleanup(func() { _ = db.Close() })
 	return db
 }

@@ -18,6 +18,9 @@ const (
 	pageEntriesMax = 4096
 )
 
+// batchKeysMax limits the keys of one request.
+const batchKeysMax = 4096
+
 // An Entry is a key with its value and the value's metadata.
 type Entry struct {
 	Key, Value []byte
@@ -54,6 +57,14 @@ func (r Range) Contains(key []byte) bool {
 
 func (r Range) isEmpty() bool {
 	return !r.Contains(r.Start)
+}
+
+// from returns the part that a scan reads from key on.
+func (r Range) from(key []byte, reverse bool) Range {
+	if reverse {
+		return Range{r.Start, Key(key).End}
+	}
+	return Range{newBlob(key), r.End}
 }
 
 func (r Range) span() span {
@@ -179,10 +190,25 @@ func (s *Snapshot) Scan(ctx context.Context, keys Range, options ...ScanOption) 
 // A readFunc sends a request to one snapshot.
 type readFunc func(ctx context.Context, route string, request readRequest) (readResponse, error)
 
-func (read readFunc) batchGet(ctx context.Context, keys [][]byte) ([]Entry, error) {
-	if len(keys) == 0 {
-		return nil, nil
+// batchGet reads the keys in parts, which it halves while their entries do not fit in a response.
+func (read readFunc) batchGet(ctx context.Context, keys [][]byte) (entries []Entry, _ error) {
+	keys = slices.CompactFunc(slices.SortedFunc(slices.Values(keys), bytes.Compare), bytes.Equal)
+	for count := batchKeysMax; len(keys) > 0; {
+		count = min(count, len(keys))
+		found, err := read.part(ctx, keys[:count])
+		if refused := asKind(err, ErrRefused); refused != nil && refused.Reason == "too_large" && count > 1 {
+			count /= 2
+			continue
+		}
+		if err != nil {
+			return nil, err
+		}
+		entries, keys = append(entries, found...), keys[count:]
 	}
+	return entries, nil
+}
+
+func (read readFunc) part(ctx context.Context, keys [][]byte) ([]Entry, error) {
 	route, request := "batch-get", readRequest{Keys: mapped(keys, newBlob)}
 	if len(keys) == 1 {
 		route, request = "get", readRequest{span: span{Key: request.Keys[0]}}

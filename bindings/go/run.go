@@ -1,8 +1,8 @@
 package ferrite
 
 // Repeats a transaction until it commits, and decides when it waits for a turn: before its first read or its first commit if its
-// subject is hot, and otherwise after a conflict. A subject is a key that it reads and writes, or the start of a scan within whose
-// result it writes.
+// subject is hot, and otherwise after a conflict. A subject is a key that it reads and writes, or the point from which it scans, if it
+// writes within the result.
 
 import (
 	"context"
@@ -30,6 +30,10 @@ type seat struct {
 	attemptBegan time.Time
 	conflicts    int
 	turn         *turn
+	// losses counts the conflicts on each key.
+	losses map[string]int
+	// hold names the locks of the current attempt, if it has any.
+	hold string
 
 	// firstRead is done by the end of the first attempt. After that, only the run's goroutine uses the seat.
 	firstRead sync.Once
@@ -42,7 +46,8 @@ type seat struct {
 // After a conflict or a temporary failure, Run calls function again, so that should have no other effects. At most one attempt
 // commits. No attempt starts after the deadline of ctx, or after 30 seconds if it has none.
 //
-// Runs that compete for a key, or for the head of a range, take turns, also with those of other processes and languages.
+// Runs that compete for a key, or for the head of a range, take turns, also with those of other processes and languages. A
+// run that keeps losing on a key locks it before its next attempt.
 func (db *DB) Run(ctx context.Context, function func(txn *Txn) error) error {
 	attempts := ctx
 	if _, hasDeadline := ctx.Deadline(); !hasDeadline {
@@ -50,8 +55,9 @@ func (db *DB) Run(ctx context.Context, function func(txn *Txn) error) error {
 		attempts, cancel = context.WithTimeout(ctx, defaultRunTimeout)
 		defer cancel()
 	}
-	seat := &seat{turns: db.turns, attempts: attempts}
+	seat := &seat{turns: db.turns, attempts: attempts, losses: map[string]int{}}
 	defer seat.leave()
+	defer seat.releaseHold()
 	var pause backoff
 	for isFirst := true; ; isFirst = false {
 		txn := db.Begin()
@@ -71,6 +77,7 @@ func (db *DB) Run(ctx context.Context, function func(txn *Txn) error) error {
 		} else if readFailure := txn.abort(); readFailure == nil || errors.Is(err, ErrUndetermined) {
 			return err
 		}
+		seat.releaseHold()
 		conflict := asKind(err, ErrConflict)
 		if conflict == nil {
 			seat.leave()
@@ -127,16 +134,23 @@ func (s *seat) beforeCommit(subjects []string) bool {
 func (s *seat) afterConflict(txn *Txn, key []byte) {
 	subjects, lost := txn.subjects(), txn.subjectOf(key)
 	s.onFunctionEnd(subjects)
-	s.conflicts++
+	if s.conflicts++; key != nil {
+		s.losses[string(key)]++
+	}
+	attempt := time.Since(s.attemptBegan)
+	defer s.holdLostKeys(attempt)
+	// A key that is only written is often derived from a subject, such as a log entry under the next number of a counter.
+	_, isWritten := txn.writes[string(key)]
+	isDerived := isWritten && s.losses[string(key)] == 1
 	hot, _ := s.turns.heat.firstHot(subjects)
 	switch {
 	case hot >= 0 && s.turn == nil:
 		s.wait(s.attempts, subjects[hot])
-	case key != nil && (slices.Contains(subjects, lost) || s.conflicts >= readConflictsMax):
+	case key != nil && (slices.Contains(subjects, lost) || s.conflicts >= readConflictsMax && !isDerived):
 		s.wait(s.attempts, lost)
 	case s.holdsOneOf(subjects):
 		s.wait(s.attempts, s.turn.subject)
-	case key == nil && len(subjects) > 0:
+	case (key == nil || isDerived) && len(subjects) > 0:
 		s.wait(s.attempts, subjects[0])
 	}
 }
@@ -175,7 +189,7 @@ func (s *seat) wait(ctx context.Context, subject string) bool {
 	}
 	ctx, cancel := context.WithTimeout(ctx, left/2)
 	defer cancel()
-	s.turn = s.turns.enter(subject, min(termMin+attemptsPerTerm*time.Since(s.attemptBegan), termMax))
+	s.turn = s.turns.enter(subject, termAfter(time.Since(s.attemptBegan)))
 	select {
 	case <-s.turn.granted:
 	case <-ctx.Done():
@@ -186,13 +200,17 @@ func (s *seat) wait(ctx context.Context, subject string) bool {
 	return s.turn != nil && s.turn.hasWaited
 }
 
+func termAfter(attempt time.Duration) time.Duration {
+	return min(termMin+attemptsPerTerm*attempt, termMax)
+}
+
 // subjects returns those of scans first.
 func (t *Txn) subjects() (subjects []string) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	for _, scan := range t.scans[:min(len(t.scans), subjectsMax)] {
 		if len(t.writesIn(scan.reached)) > 0 {
-			subjects = append(subjects, scan.start)
+			subjects = append(subjects, scan.subject)
 		}
 	}
 	var keys []string
@@ -208,7 +226,7 @@ func (t *Txn) subjects() (subjects []string) {
 // subjectOf returns the subject through which a transaction that has ended read key.
 func (t *Txn) subjectOf(key []byte) string {
 	if i := slices.IndexFunc(t.scans, func(scan *scanned) bool { return scan.reached.Contains(key) }); i >= 0 {
-		return t.scans[i].start
+		return t.scans[i].subject
 	}
 	return string(key)
 }

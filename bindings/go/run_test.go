@@ -1,10 +1,12 @@
 package ferrite_test
 
 import (
+	"bytes"
 	"context"
 	"fmt"
 	"net/http"
 	"strconv"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -75,6 +77,82 @@ func TestCompetingRunsTakeTurns(t *testing.T) {
 	}
 }
 
+func TestRunCommitsBesideAWriterThatTakesNoTurns(t *testing.T) {
+	t.Parallel()
+	db, ctx := ferritetest.Start(t).Open(t), t.Context()
+	for _, written := range []string{"n", "copy"} {
+		var writers sync.WaitGroup
+		var attempts int64
+		before := must(db.Apply(ctx, nil, ferrite.Add([]byte("n"), 0))).Counters[0]
+		must(0, db.Run(ctx, func(txn *ferrite.Txn) error {
+			if attempts++; attempts > 10 {
+				return ferrite.ErrLocked
+			}
+			value, err := txn.Get(ctx, []byte("n"))
+			txn.Put([]byte(written), value)
+			added := make(chan struct{})
+			writers.Go(func() {
+				must(db.Apply(ctx, nil, ferrite.Add([]byte("n"), 1)))
+				close(added)
+			})
+			select {
+			case <-added:
+			case <-time.After(700 * time.Millisecond):
+			}
+			return err
+		}))
+		writers.Wait()
+		equal(t, string(must(db.Get(ctx, []byte("n")))), fmt.Sprint(before+attempts))
+	}
+}
+
+func TestDrainReadsEachKeyAFewTimes(t *testing.T) {
+	t.Parallel()
+	const keys = 200
+	server, ctx := ferritetest.Start(t), t.Context()
+	var entries atomic.Int64
+	db := open(t, proxy(t, server, func(m *message) {
+		status, body := m.deliver()
+		entries.Add(int64(strings.Count(body, `"value"`)))
+		m.answer(status, body)
+	}))
+	for _, options := range [][]ferrite.ScanOption{{ferrite.Limit(1)}, {ferrite.Limit(1), ferrite.Reverse()}} {
+		var puts []ferrite.Mutation
+		for i := range keys {
+			puts = append(puts, ferrite.Put(fmt.Append(nil, "q/", i), nil))
+		}
+		must(db.Apply(ctx, nil, puts...))
+		txn, queue := db.Begin(), ferrite.Prefix([]byte("q/"))
+		for range keys {
+			for head, err := range txn.Scan(ctx, queue, options...) {
+				txn.Delete(must(head, err).Key)
+			}
+		}
+		must(txn.Commit(ctx))
+		equal(t, entries.Swap(0) <= 4*keys, true)
+		equal(t, pairs(db.Scan(ctx, queue)), []string{})
+	}
+}
+
+func TestCallsTakeManyKeysAndLargeValues(t *testing.T) {
+	t.Parallel()
+	db, ctx := open(t, ferritetest.Start(t).Endpoint), t.Context()
+	var keys [][]byte
+	var puts []ferrite.Mutation
+	for i := range 10_001 {
+		var value []byte
+		if i < 3 {
+			value = bytes.Repeat([]byte{0xff}, 6<<20)
+		}
+		keys = append(keys, fmt.Appendf(nil, "k/%05d", i))
+		puts = append(puts, ferrite.Put(keys[i], value))
+	}
+	must(db.Apply(ctx, nil, puts...))
+	equal(t, len(must(db.BatchGet(ctx, keys...))), len(keys))
+	must(0, db.Run(ctx, func(txn *ferrite.Txn) error { return errorOf(txn.DeleteRange(ctx, ferrite.Prefix([]byte("k/")))) }))
+	equal(t, pairs(db.Scan(ctx, ferrite.Range{})), []string{})
+}
+
 func TestRunStartsAgainAfterARestore(t *testing.T) {
 	t.Parallel()
 	server, ctx := ferritetest.Start(t), t.Context()
@@ -82,7 +160,7 @@ func TestRunStartsAgainAfterARestore(t *testing.T) {
 	for _, route := range []string{"get", "commit"} {
 		must(0, direct.Put(ctx, []byte("q/0"), []byte("0")))
 		var attempts atomic.Int32
-		db := open(t, "", proxy(t, server, func(m *message) {
+		db := open(t, proxy(t, server, func(m *message) {
 			if m.route == route && attempts.Load() == 1 {
 				m.answer(http.StatusGone, `{"error": {"code": "too_old", "reason": "broken_history", "retryable": false}}`)
 			} else {

@@ -10,9 +10,12 @@ import (
 	"time"
 )
 
+// commitBytesPerSecond is far below the rate of a healthy cluster.
+const commitBytesPerSecond = 256 << 10
+
 var errSilent = errors.New("the entry port has stopped responding")
 
-// The limits of one attempt, which also ends with its call.
+// The limits of one attempt.
 type limits struct {
 	// silence is how long the connection may make no progress.
 	silence time.Duration
@@ -26,15 +29,32 @@ func halfOfRest(ctx context.Context) limits {
 	return within(max(left/2, min(left, time.Second)))
 }
 
-// allOfRest is for a write that only the node's token can settle. A node sends that after up to twice its timeout, because it
-// first tries to settle the write itself.
-func allOfRest(ctx context.Context) limits {
-	left := rest(ctx)
-	return limits{silence: left, server: left / 5 * 2}
+// extended adds the time that a node needs to commit this many bytes, while the connection is silent.
+func (l limits) extended(bytes int) limits {
+	if l.silence <= 0 {
+		return l
+	}
+	return within(l.silence + time.Duration(bytes/commitBytesPerSecond)*time.Second)
 }
 
 func within(silence time.Duration) limits {
 	return limits{silence: silence, server: silence - silence/4}
+}
+
+type callerKey struct{}
+
+// beginCall returns a context that ends after timeout. That ends the retries, but not a request in flight, which only fails if its
+// connection is silent.
+func beginCall(caller context.Context, timeout time.Duration) (context.Context, context.CancelFunc) {
+	return context.WithTimeout(context.WithValue(caller, callerKey{}, caller), timeout)
+}
+
+// callerOf returns the context from which a call began.
+func callerOf(ctx context.Context) context.Context {
+	if caller, isCall := ctx.Value(callerKey{}).(context.Context); isCall {
+		return caller
+	}
+	return ctx
 }
 
 // rest returns the time until the deadline of a call.

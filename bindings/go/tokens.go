@@ -5,7 +5,6 @@ package ferrite
 import (
 	"context"
 	"encoding/hex"
-	"errors"
 	"slices"
 	"strings"
 	"sync"
@@ -17,16 +16,13 @@ const (
 	// An older token would work too, but a store searches all the versions that its key has got since.
 	spareTokenAgeMax = 250 * time.Millisecond
 	spareTokensMax   = 1024
-	// A cluster that has no tokens is asked again after this time, because it may have been upgraded.
-	tokenRecheckInterval = 10 * time.Second
 )
 
 // A tokenPool hands out each spare token at most once.
 type tokenPool struct {
 	mu sync.Mutex
 	// spares has the newest last.
-	spares           []spareToken
-	unsupportedUntil time.Time
+	spares []spareToken
 }
 
 type spareToken struct {
@@ -35,18 +31,14 @@ type spareToken struct {
 	received time.Time
 }
 
-// token returns a new token for a write, or "" if the cluster is older than 0.6.
+// token returns a new token for a write.
 func (t *transport) token(ctx context.Context, mutations []wireMutation) (string, error) {
 	key := tokenKey(mutations)
-	if template, isSupported := t.tokens.take(); template != "" || !isSupported {
+	if template := t.tokens.take(); template != "" {
 		return strings.Replace(template, "*", hex.EncodeToString(key), 1), nil
 	}
 	var response struct{ Token string }
 	err := t.post(ctx, halfOfRest(ctx), "token", map[string]blob{"key": key}, &response)
-	if lacksTokens(err) {
-		t.tokens.onUnsupported()
-		return "", nil
-	}
 	return response.Token, repeatable(err)
 }
 
@@ -70,12 +62,6 @@ func tokenKey(mutations []wireMutation) blob {
 	return mutations[len(mutations)-1].Key
 }
 
-// lacksTokens matches a text only for release 0.5, which has the same code for an unknown keyspace.
-func lacksTokens(err error) bool {
-	var details *Error
-	return errors.As(err, &details) && (details.Reason == "level_too_low" || strings.HasPrefix(details.Message, "no such operation"))
-}
-
 func (p *tokenPool) put(template string) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -85,32 +71,26 @@ func (p *tokenPool) put(template string) {
 	p.spares = append(p.spares, spareToken{template, time.Now()})
 }
 
-func (p *tokenPool) take() (template string, isSupported bool) {
+func (p *tokenPool) take() (template string) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if last := len(p.spares) - 1; p.hasYoungerThan(spareTokenAgeMax) {
 		template, p.spares = p.spares[last].template, p.spares[:last]
 	}
-	return template, time.Now().After(p.unsupportedUntil)
+	return template
 }
 
 // isLow reports whether a write that follows a read may find no spare token.
 func (p *tokenPool) isLow() bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	return !p.hasYoungerThan(spareTokenAgeMax/4) && time.Now().After(p.unsupportedUntil)
+	return !p.hasYoungerThan(spareTokenAgeMax / 4)
 }
 
 func (p *tokenPool) clear() {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	p.spares = nil
-}
-
-func (p *tokenPool) onUnsupported() {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	p.unsupportedUntil = time.Now().Add(tokenRecheckInterval)
 }
 
 func (p *tokenPool) hasYoungerThan(age time.Duration) bool {

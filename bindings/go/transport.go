@@ -79,7 +79,7 @@ func (t *transport) call(ctx context.Context, route string, request, response an
 // retry repeats attempt while it fails with ErrUnavailable, within the timeout of a call. After ErrConfiguration it tries the other
 // endpoints, because one node can have a bad certificate.
 func (t *transport) retry(ctx context.Context, attempt func(context.Context) error) error {
-	ctx, cancel := context.WithTimeout(ctx, t.timeout)
+	ctx, cancel := beginCall(ctx, t.timeout)
 	defer cancel()
 	// A retry with less time would only replace the node's error with a timeout, or with an unknown outcome.
 	retryTimeMin := min(rest(ctx)/10, time.Second)
@@ -104,7 +104,7 @@ func (t *transport) post(ctx context.Context, limit limits, route string, reques
 }
 
 func (x exchange) post(ctx context.Context, limit limits, route string, request, response any) error {
-	ctx, cancel := context.WithCancelCause(ctx)
+	ctx, cancel := context.WithCancelCause(callerOf(ctx))
 	defer cancel(nil)
 	silence := time.AfterFunc(limit.silence, func() { cancel(errSilent) })
 	defer silence.Stop()
@@ -190,7 +190,7 @@ func (x exchange) rejection(ctx context.Context, response *http.Response) error 
 	case err != nil:
 		return x.fail(ctx, err)
 	case response.StatusCode == http.StatusNotFound:
-		return x.fail(ctx, newError(ErrConfiguration, "there is no /kv/v1: expected an entry port of Ferrite 0.5 or later"))
+		return x.fail(ctx, newError(ErrConfiguration, "there is no /kv/v1: expected an entry port of Ferrite"))
 	default:
 		return x.fail(ctx, newError(ErrUndetermined, "unexpected response %s: %.*q", response.Status, errorBytesShown, body))
 	}

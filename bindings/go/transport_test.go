@@ -20,7 +20,7 @@ import (
 
 const (
 	committedBody    = `{"outcome": "committed", "commit_ts": "7"}`
-	noTokensBody     = `{"error": {"code": "refused", "reason": "level_too_low", "retryable": false}}`
+	tokenBody        = `{"token": "t1"}`
 	undeterminedBody = `{"error": {"code": "undetermined", "message": "the outcome is unknown", "retryable": false, "token": "t1"}}`
 )
 
@@ -32,7 +32,7 @@ func (link slowLink) Read(buffer []byte) (int, error) {
 	return link.Reader.Read(buffer[:min(len(buffer), 1000)])
 }
 
-// A node returns the body of its response. Its cluster has not finished the upgrade to 0.6.
+// A node returns the body of its response.
 type node func(route string, timeout time.Duration) string
 
 func (n node) serve(connection net.Conn) {
@@ -45,7 +45,7 @@ func (n node) serve(connection net.Conn) {
 		return
 	}
 	timeout, _ := time.ParseDuration(request.URL.Query().Get("timeout_ms") + "ms")
-	status, body := http.StatusOK, noTokensBody
+	status, body := http.StatusOK, tokenBody
 	if route := path.Base(request.URL.Path); route != "token" {
 		body = n(route, timeout)
 	}
@@ -56,9 +56,9 @@ func (n node) serve(connection net.Conn) {
 }
 
 // simulate returns the error of a call with the default timeout.
-func simulate(t *testing.T, markerPrefix string, call func(context.Context, *DB) error, n node) (err error) {
+func simulate(t *testing.T, call func(context.Context, *DB) error, n node) (err error) {
 	synctest.Test(t, func(t *testing.T) {
-		db, invalid := Open(Config{Endpoints: []string{"node:1"}, MarkerPrefix: []byte(markerPrefix)})
+		db, invalid := Open(Config{Endpoints: []string{"node:1"}})
 		if invalid != nil {
 			t.Fatal(invalid)
 		}
@@ -83,11 +83,11 @@ func deleteKey(ctx context.Context, db *DB) error {
 	return db.Delete(ctx, []byte("a"))
 }
 
-func TestTransferCanTakeMostOfTheTimeout(t *testing.T) {
-	value := strings.Repeat("v", 700_000)
+func TestTransferCanTakeLongerThanTheTimeout(t *testing.T) {
+	value := strings.Repeat("v", 5_000_000)
 	put := func(ctx context.Context, db *DB) error { return db.Put(ctx, []byte("a"), []byte(value)) }
-	upload := simulate(t, "markers/", put, func(string, time.Duration) string { return committedBody })
-	download := simulate(t, "", getKey, func(string, time.Duration) string {
+	upload := simulate(t, put, func(string, time.Duration) string { return committedBody })
+	download := simulate(t, getKey, func(string, time.Duration) string {
 		return `{"ts": "7", "entry": {"value": "` + value + `"}}`
 	})
 	if err := errors.Join(upload, download); err != nil {
@@ -97,7 +97,7 @@ func TestTransferCanTakeMostOfTheTimeout(t *testing.T) {
 
 func TestSilentNodeLeavesTimeForAnother(t *testing.T) {
 	var requests atomic.Int32
-	err := simulate(t, "", getKey, func(string, time.Duration) string {
+	err := simulate(t, getKey, func(string, time.Duration) string {
 		if requests.Add(1) == 1 {
 			time.Sleep(time.Minute)
 		}
@@ -108,8 +108,8 @@ func TestSilentNodeLeavesTimeForAnother(t *testing.T) {
 	}
 }
 
-func TestWriteWaitsForTheTokenOfAStalledCommit(t *testing.T) {
-	err := simulate(t, "", deleteKey, func(route string, timeout time.Duration) string {
+func TestStalledCommitIsSettled(t *testing.T) {
+	err := simulate(t, deleteKey, func(route string, timeout time.Duration) string {
 		if route == "outcome" {
 			return committedBody
 		}
@@ -123,7 +123,7 @@ func TestWriteWaitsForTheTokenOfAStalledCommit(t *testing.T) {
 
 func TestLastMomentsOfACallDoNotHideWhyItFailed(t *testing.T) {
 	for _, call := range []func(context.Context, *DB) error{getKey, deleteKey} {
-		err := simulate(t, "", call, func(_ string, timeout time.Duration) string {
+		err := simulate(t, call, func(_ string, timeout time.Duration) string {
 			time.Sleep(timeout + 200*time.Millisecond)
 			return `{"error": {"code": "unavailable", "message": "the disk is full", "retryable": true}}`
 		})
@@ -134,7 +134,7 @@ func TestLastMomentsOfACallDoNotHideWhyItFailed(t *testing.T) {
 }
 
 func TestWriteThatWasRolledBackSaysSo(t *testing.T) {
-	err := simulate(t, "", deleteKey, func(route string, _ time.Duration) string {
+	err := simulate(t, deleteKey, func(route string, _ time.Duration) string {
 		if route == "outcome" {
 			return `{"outcome": "rolled_back"}`
 		}

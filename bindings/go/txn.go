@@ -21,25 +21,47 @@ type Txn struct {
 	// seat is nil outside a run.
 	seat *seat
 
-	mu       sync.Mutex
-	ended    bool
-	readKeys map[string]bool
-	scans    []*scanned
-	writes   map[string]wireMutation
-	guards   []wireCheck
+	mu        sync.Mutex
+	ended     bool
+	readKeys  map[string]bool
+	scans     []*scanned
+	scansByID map[scanID]*scanned
+	writes    map[string]wireMutation
+	guards    []wireCheck
 	// readFailure is the last error of a read that a new attempt can avoid.
 	readFailure error
 }
 
-// scanned is the progress of a scan from start.
+// scanned is the progress of all scans of one range in one direction.
 type scanned struct {
-	start   string
+	subject string
+	// reached is the part on which the transaction depends.
 	reached Range
+	// unhidden leaves out the first stored entries if the transaction has overwritten them, so that no scan reads them again.
+	unhidden Range
+}
+
+type scanID struct {
+	start, end string
+	reverse    bool
+}
+
+// subject is where the scan begins. That of a reverse scan starts with the range's start too, for which the client has a grant.
+func (id scanID) subject() string {
+	if id.reverse {
+		return id.start + "\x00" + id.end
+	}
+	return id.start
 }
 
 // Begin returns a transaction that you commit yourself, without retries. It reads the data at the moment of its first read.
 func (db *DB) Begin() *Txn {
-	return &Txn{snapshot: &Snapshot{db: db, inTxn: true}, readKeys: map[string]bool{}, writes: map[string]wireMutation{}}
+	return &Txn{
+		snapshot:  &Snapshot{db: db, inTxn: true},
+		readKeys:  map[string]bool{},
+		scansByID: map[scanID]*scanned{},
+		writes:    map[string]wireMutation{},
+	}
 }
 
 // Commit ends a transaction from [DB.Begin]. It returns the commit timestamp, which is 0 if there were no writes or guards.
@@ -111,22 +133,15 @@ func (t *Txn) Scan(ctx context.Context, keys Range, options ...ScanOption) iter.
 		if keys.isEmpty() || all.limit <= 0 {
 			return
 		}
-		whole, left := keys.span(), all.limit
-		var scan *scanned
-		reach := func(part span) {
-			if scan == nil {
-				scan = &scanned{start: string(whole.Start)}
-				t.scans = append(t.scans, scan)
-			}
-			scan.reached = Range{part.Start, part.End}
-		}
-		t.seat.beforeRead(ctx, keys.Start)
-		for entry, err := range t.merge(ctx, keys, all) {
-			part := span{Start: whole.Start, End: Key(entry.Key).End}
+		whole, left := Range{newBlob(keys.Start), newBlob(keys.End)}, all.limit
+		id := scanID{string(keys.Start), string(keys.End), all.reverse}
+		t.seat.beforeRead(ctx, []byte(id.subject()))
+		for entry, err := range t.merge(ctx, id, whole, all) {
+			part := Range{whole.Start, Key(entry.Key).End}
 			if all.reverse {
-				part = span{Start: newBlob(entry.Key), End: whole.End}
+				part = Range{newBlob(entry.Key), whole.End}
 			}
-			if err := t.afterRead(err, func() { reach(part) }); err != nil {
+			if err := t.afterRead(err, func() { t.reach(id, whole, part) }); err != nil {
 				yield(Entry{}, err)
 				return
 			}
@@ -134,9 +149,21 @@ func (t *Txn) Scan(ctx context.Context, keys Range, options ...ScanOption) iter.
 				return
 			}
 		}
-		if err := t.whileOpen(func() { reach(whole) }); err != nil {
+		if err := t.whileOpen(func() { t.reach(id, whole, whole) }); err != nil {
 			yield(Entry{}, err)
 		}
+	}
+}
+
+// reach notes that a scan of whole has revealed part, which begins where the scan does.
+func (t *Txn) reach(id scanID, whole, part Range) {
+	scan := t.scansByID[id]
+	if scan == nil {
+		scan = &scanned{subject: id.subject(), reached: part, unhidden: whole}
+		t.scans, t.scansByID[id] = append(t.scans, scan), scan
+	}
+	if bytes.Compare(part.Start, scan.reached.Start) < 0 || len(scan.reached.End) > 0 && part.Contains(scan.reached.End) {
+		scan.reached = part
 	}
 }
 
@@ -189,8 +216,10 @@ func (t *Txn) commit(ctx context.Context) (uint64, error) {
 	if len(request.Reads) > 0 {
 		request.TS = t.snapshot.ts.Load()
 	}
-	db := t.snapshot.db
-	applied, err := db.write(ctx, request, db.markerPrefix)
+	if len(request.Reads) > 0 && len(request.Mutations) > 0 {
+		request.Hold = t.seat.takeHold()
+	}
+	applied, err := t.snapshot.db.write(ctx, request)
 	if failed := asKind(err, ErrCheckFailed); failed != nil {
 		return 0, leaseLost(failed.Key)
 	}
@@ -206,10 +235,20 @@ func (t *Txn) abort() error {
 }
 
 // merge yields the stored entries of a range with the transaction's own writes. Only the first options.limit entries are valid.
-func (t *Txn) merge(ctx context.Context, keys Range, options scanOptions) iter.Seq2[Entry, error] {
+func (t *Txn) merge(ctx context.Context, id scanID, keys Range, options scanOptions) iter.Seq2[Entry, error] {
 	return func(yield func(Entry, error) bool) {
 		var own []wireMutation
-		if err := t.whileOpen(func() { own = t.writesIn(keys) }); err != nil {
+		var earlier *scanned
+		unhidden := keys
+		err := t.whileOpen(func() {
+			if earlier = t.scansByID[id]; earlier != nil {
+				unhidden = earlier.unhidden
+			}
+			own = t.writesWhere(func(write wireMutation) bool {
+				return unhidden.Contains(write.Key) || write.Value != nil && keys.Contains(write.Key)
+			})
+		})
+		if err != nil {
 			yield(Entry{}, err)
 			return
 		}
@@ -225,7 +264,7 @@ func (t *Txn) merge(ctx context.Context, keys Range, options scanOptions) iter.S
 		}
 		// Each write can hide one stored entry.
 		options.limit = min(options.limit, math.MaxInt-len(own)) + len(own)
-		for stored, err := range readFunc(t.snapshot.read).scan(ctx, keys, options) {
+		for stored, err := range readFunc(t.snapshot.read).scan(ctx, unhidden, options) {
 			if err != nil {
 				yield(Entry{}, err)
 				return
@@ -235,6 +274,10 @@ func (t *Txn) merge(ctx context.Context, keys Range, options scanOptions) iter.S
 				if isHidden = bytes.Equal(own[0].Key, stored.Key); !yieldOwn() {
 					return
 				}
+			}
+			if !isHidden && earlier != nil {
+				_ = t.whileOpen(func() { earlier.unhidden = keys.from(stored.Key, options.reverse) })
+				earlier = nil
 			}
 			if !isHidden && !yield(stored, nil) {
 				return
@@ -249,9 +292,13 @@ func (t *Txn) merge(ctx context.Context, keys Range, options scanOptions) iter.S
 }
 
 // writesIn returns the transaction's writes to a range, in key order.
-func (t *Txn) writesIn(keys Range) (writes []wireMutation) {
+func (t *Txn) writesIn(keys Range) []wireMutation {
+	return t.writesWhere(func(write wireMutation) bool { return keys.Contains(write.Key) })
+}
+
+func (t *Txn) writesWhere(isWanted func(wireMutation) bool) (writes []wireMutation) {
 	for _, write := range t.writes {
-		if keys.Contains(write.Key) {
+		if isWanted(write) {
 			writes = append(writes, write)
 		}
 	}

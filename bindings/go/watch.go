@@ -48,16 +48,16 @@ type Change struct {
 // A ChangeBatch has whole transactions in commit order. A batch without changes reports progress.
 type ChangeBatch struct {
 	Changes []Change
-	// Checkpoint is the timestamp up to which every change has been delivered. Pass it as After to resume.
-	Checkpoint uint64
-	// Snapshot is true for initial values. The checkpoint is 0 in all such batches but the last.
+	// Checkpoint is the position after this batch. Pass it as After to resume.
+	Checkpoint Checkpoint
+	// Snapshot is true for initial values. The checkpoint is zero in all such batches but the last.
 	Snapshot bool
 }
 
 // WatchOptions has the settings of [DB.Watch].
 type WatchOptions struct {
 	// After is the checkpoint above which changes are delivered. The default is now.
-	After uint64
+	After Checkpoint
 	// Snapshot first delivers the values at that time as puts.
 	Snapshot bool
 	// OldValues adds the previous value to each change.
@@ -77,7 +77,7 @@ type Watch struct {
 	lifetime   context.Context
 	end        context.CancelCauseFunc
 	batches    chan ChangeBatch
-	checkpoint atomic.Uint64
+	checkpoint atomic.Pointer[Checkpoint]
 }
 
 // A follower has the state of a watch's goroutine.
@@ -96,16 +96,18 @@ type follower struct {
 // Watch starts to watch a range. It continues through failures until ctx ends or [Watch.Close] is called.
 func (db *DB) Watch(ctx context.Context, keys Range, options WatchOptions) (_ *Watch, err error) {
 	// With an explicit start, a second connection gets the same snapshot.
-	if err = db.checkOpen(); err == nil && options.After == 0 {
-		options.After, err = db.Timestamp(ctx)
+	if err = db.checkOpen(); err == nil && options.After.TS == 0 {
+		options.After, err = db.now(ctx)
 	}
 	if err != nil {
 		return nil, err
 	}
 	watch := &Watch{batches: make(chan ChangeBatch)}
 	watch.lifetime, watch.end = db.untilClosed(ctx)
-	if !options.Snapshot {
-		watch.checkpoint.Store(options.After)
+	if options.Snapshot {
+		watch.checkpoint.Store(&Checkpoint{})
+	} else {
+		watch.checkpoint.Store(&options.After)
 	}
 	f := &follower{Watch: watch, transport: db.transport, request: watchRequest{
 		span:              keys.span(),
@@ -130,7 +132,7 @@ func (w *Watch) Next(ctx context.Context) (ChangeBatch, error) {
 	if w.lifetime.Err() == nil && ctx.Err() == nil {
 		select {
 		case batch := <-w.batches:
-			w.checkpoint.Store(batch.Checkpoint)
+			w.checkpoint.Store(&batch.Checkpoint)
 			return batch, nil
 		case <-w.lifetime.Done():
 		case <-ctx.Done():
@@ -151,9 +153,9 @@ func (w *Watch) All() iter.Seq2[ChangeBatch, error] {
 	}
 }
 
-// Checkpoint returns that of the last batch. Before the first, it is the watch's start, or 0 if a snapshot comes first.
-func (w *Watch) Checkpoint() uint64 {
-	return w.checkpoint.Load()
+// Checkpoint returns that of the last batch. Before the first, it is the watch's start, or zero if a snapshot comes first.
+func (w *Watch) Checkpoint() Checkpoint {
+	return *w.checkpoint.Load()
 }
 
 // Close ends the watch and any loop over it.
@@ -220,8 +222,8 @@ func (f *follower) onEvent(name string, data []byte) *Error {
 	case json.Unmarshal(data, &batch) != nil:
 		return newError(ErrRefused, "the watch has received an invalid batch")
 	}
-	isAhead := func(change wireChange) bool { return change.CommitTS > batch.Checkpoint }
-	f.isAtCheckpoint = batch.Checkpoint != 0 && !slices.ContainsFunc(batch.Changes, isAhead)
+	isAhead := func(change wireChange) bool { return change.CommitTS > batch.Checkpoint.TS }
+	f.isAtCheckpoint = batch.Checkpoint.TS != 0 && !slices.ContainsFunc(batch.Changes, isAhead)
 	if batch.Snapshot {
 		// Initial values come in key order, and a new connection repeats them.
 		isDelivered := func(change wireChange) bool { return bytes.Compare(change.Key, f.snapshotFrom) < 0 }
@@ -230,10 +232,10 @@ func (f *follower) onEvent(name string, data []byte) *Error {
 			f.snapshotFrom = Key(batch.Changes[count-1].Key).End
 		}
 	}
-	if len(batch.Changes) == 0 && batch.Checkpoint <= f.request.After && !batch.Snapshot {
+	if len(batch.Changes) == 0 && batch.Checkpoint.TS <= f.request.After.TS && !batch.Snapshot {
 		return nil
 	}
-	if batch.Checkpoint != 0 {
+	if batch.Checkpoint.TS != 0 {
 		f.request.After, f.request.Snapshot, f.pause = batch.Checkpoint, false, backoff{}
 	}
 	select {

@@ -20,7 +20,7 @@ func TestWatchResumesWithoutGapsOrDuplicates(t *testing.T) {
 	server, ctx := ferritetest.Start(t), t.Context()
 	direct := server.Open(t)
 	var connections atomic.Int32
-	db := open(t, "", proxy(t, server, func(m *message) {
+	db := open(t, proxy(t, server, func(m *message) {
 		switch {
 		case m.route != "watch":
 			m.forward()
@@ -54,12 +54,23 @@ func TestWatchEndsWithItsContextOrAPermanentError(t *testing.T) {
 	cancel()
 	is(t, errorOf(watch.Next(t.Context())), context.Canceled)
 
-	db := open(t, "", proxy(t, server, func(m *message) {
+	db := open(t, proxy(t, server, func(m *message) {
 		m.answer(http.StatusOK, ":\n\nevent: new\ndata: 1\n\nevent: error\n"+
 			`data: {"error": {"code": "too_old", "retryable": false}}`+"\n\n")
 	}))
-	watch = must(db.Watch(t.Context(), ferrite.Range{}, ferrite.WatchOptions{After: 1}))
+	watch = must(db.Watch(t.Context(), ferrite.Range{}, ferrite.WatchOptions{After: ferrite.Checkpoint{TS: 1}}))
 	is(t, errorOf(watch.Next(t.Context())), ferrite.ErrTooOld)
+}
+
+func TestWatchRejectsTheCheckpointOfAnotherCluster(t *testing.T) {
+	t.Parallel()
+	first, second := ferritetest.Start(t).Open(t), ferritetest.Start(t).Open(t)
+	stored := must(first.Watch(t.Context(), ferrite.Range{}, ferrite.WatchOptions{})).Checkpoint().String()
+	options := ferrite.WatchOptions{After: must(ferrite.ParseCheckpoint(stored))}
+	is(t, errorOf(first.Watch(t.Context(), ferrite.Range{}, options)), nil)
+	err := errorOf(second.Watch(t.Context(), ferrite.Range{}, options))
+	is(t, err, ferrite.ErrRefused)
+	equal(t, strings.Contains(err.Error(), "cluster"), true)
 }
 
 // forwardEvents passes on count events with changes, and half of the next.

@@ -10,6 +10,8 @@ import (
 	"unicode/utf8"
 )
 
+const recordOverheadBytes = 64
+
 // A blob is a key or a value: a string if it is text, and otherwise {"hex": "..."}.
 type blob []byte
 
@@ -97,6 +99,16 @@ type writeRequest struct {
 	Checks    []wireCheck    `json:"checks,omitempty"`
 	Mutations []wireMutation `json:"mutations,omitempty"`
 	Token     string         `json:"token,omitempty"`
+	// Hold replaces Token in a commit.
+	Hold string `json:"hold,omitempty"`
+}
+
+// bytes estimates the size of the records that the request writes.
+func (r writeRequest) bytes() (total int) {
+	for _, mutation := range r.Mutations {
+		total += len(mutation.Key) + len(mutation.Value) + recordOverheadBytes
+	}
+	return total
 }
 
 func (r writeRequest) route() string {
@@ -136,17 +148,17 @@ type writeResponse struct {
 
 type watchRequest struct {
 	span
-	After             uint64 `json:"after,string"`
-	Snapshot          bool   `json:"snapshot"`
-	OldValues         bool   `json:"old_values"`
-	ProgressMs        int64  `json:"progress_ms,omitzero"`
-	SplitTransactions bool   `json:"split_transactions"`
-	SkipErased        bool   `json:"skip_erased"`
+	After             Checkpoint `json:"after"`
+	Snapshot          bool       `json:"snapshot"`
+	OldValues         bool       `json:"old_values"`
+	ProgressMs        int64      `json:"progress_ms,omitzero"`
+	SplitTransactions bool       `json:"split_transactions"`
+	SkipErased        bool       `json:"skip_erased"`
 }
 
 type wireBatch struct {
 	Changes    []wireChange `json:"changes"`
-	Checkpoint uint64       `json:"checkpoint,string"`
+	Checkpoint Checkpoint   `json:"checkpoint"`
 	Snapshot   bool         `json:"snapshot"`
 }
 
@@ -197,6 +209,9 @@ func decodeError(body []byte) *Error {
 	}
 	kind := cmp.Or(kinds[wire.Code], fallback)
 	err := &Error{Kind: kind, Reason: wire.Reason, Message: wire.Message, Key: wire.Key, Check: wire.Index, Token: wire.Token}
+	if err.Reason == "" && (wire.Code == "invalid" || wire.Code == "too_large" || wire.Code == "check_failed") {
+		err.Reason = wire.Code
+	}
 	if wire.Current != nil {
 		current := wire.Current.entry()
 		err.Current = &current

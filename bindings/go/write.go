@@ -30,8 +30,7 @@ func (db *DB) Outcome(ctx context.Context, token string) (Outcome, error) {
 	return db.transport.outcome(ctx, token)
 }
 
-// write uses markerPrefix, which may be empty, only if the cluster has no commit tokens.
-func (db *DB) write(ctx context.Context, request writeRequest, markerPrefix []byte) (applied Applied, err error) {
+func (db *DB) write(ctx context.Context, request writeRequest) (applied Applied, err error) {
 	if err := db.checkOpen(); err != nil {
 		return Applied{}, err
 	}
@@ -41,13 +40,15 @@ func (db *DB) write(ctx context.Context, request writeRequest, markerPrefix []by
 			applied, err = t.send(call, halfOfRest(call), request)
 			return repeatable(err)
 		}
-		applied, err = t.sendIdentified(call, request, markerPrefix)
+		applied, err = t.sendIdentified(call, request)
+		// A hold serves one attempt.
+		request.Hold = ""
 		if errors.Is(err, ErrTooOld) {
 			// A break in history, such as a restore, may have outdated the spare tokens.
 			t.tokens.clear()
-			applied, err = t.sendIdentified(call, request, markerPrefix)
+			applied, err = t.sendIdentified(call, request)
 		}
-		if doubt := asKind(err, ErrUndetermined); doubt != nil && doubt.Token != "" {
+		if doubt := asKind(err, ErrUndetermined); doubt != nil {
 			applied, err = db.settle(ctx, request, doubt)
 		}
 		if errors.Is(err, ErrConflict) && len(request.Reads) == 0 {
@@ -58,17 +59,16 @@ func (db *DB) write(ctx context.Context, request writeRequest, markerPrefix []by
 	return applied, err
 }
 
-// sendIdentified makes one attempt. If that is undetermined, its error has a token whenever possible.
-func (t *transport) sendIdentified(ctx context.Context, request writeRequest, markerPrefix []byte) (applied Applied, err error) {
-	if request.Token, err = t.token(ctx, request.Mutations); err != nil {
-		return Applied{}, err
+// sendIdentified makes one attempt. If that is undetermined, its error has a token.
+func (t *transport) sendIdentified(ctx context.Context, request writeRequest) (applied Applied, err error) {
+	if request.Hold == "" {
+		if request.Token, err = t.token(ctx, request.Mutations); err != nil {
+			return Applied{}, err
+		}
 	}
-	if request.Token == "" {
-		return t.sendWithoutToken(ctx, request, markerPrefix)
-	}
-	applied, err = t.send(ctx, halfOfRest(ctx), request)
+	applied, err = t.send(ctx, halfOfRest(ctx).extended(request.bytes()), request)
 	if doubt := asKind(err, ErrUndetermined); doubt != nil {
-		doubt.Token = request.Token
+		doubt.Token = cmp.Or(request.Hold, request.Token)
 	}
 	return applied, err
 }
@@ -81,7 +81,7 @@ func (t *transport) send(ctx context.Context, limit limits, request writeRequest
 		check := request.Checks[failed.Check]
 		failed.Key = newBlob(check.Key)
 		if recordHead.Match(check.Value) {
-			failed.also = ErrLeaseLost
+			failed.also, failed.Reason = ErrLeaseLost, "guard_failed"
 		}
 	}
 	if err != nil {
@@ -144,9 +144,6 @@ func readCounters(ctx context.Context, committed *Snapshot, mutations []wireMuta
 }
 
 func (t *transport) outcome(ctx context.Context, token string) (Outcome, error) {
-	if marker, sent, isMarker := parseMarkerToken(token); isMarker {
-		return t.markerOutcome(ctx, marker, sent)
-	}
 	var response struct {
 		Outcome  string `json:"outcome"`
 		CommitTS uint64 `json:"commit_ts,string"`

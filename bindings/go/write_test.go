@@ -5,7 +5,6 @@ import (
 	"context"
 	"errors"
 	"net/http"
-	"strings"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -16,25 +15,19 @@ import (
 
 func TestCancelledWriteIsUndeterminedUntilItsTokenSettlesIt(t *testing.T) {
 	t.Parallel()
-	t.Run("with tokens", func(t *testing.T) { cancelAndSettle(t, withTokens, "") })
-	t.Run("with markers", func(t *testing.T) { cancelAndSettle(t, withoutTokens, "markers/") })
-}
-
-func cancelAndSettle(t *testing.T, as release, markerPrefix string) {
-	t.Parallel()
 	server := ferritetest.Start(t)
 	direct := server.Open(t)
 	for key, arrivesFirst := range map[string]bool{"early": true, "late": false} {
 		ctx, cancel := context.WithCancel(t.Context())
 		held := make(chan *message, 1)
-		db := open(t, markerPrefix, proxy(t, server, as(func(m *message) {
+		db := open(t, proxy(t, server, func(m *message) {
 			if !m.isWrite() {
 				m.forward()
 				return
 			}
 			held <- m
 			cancel()
-		})))
+		}))
 		err := db.Put(ctx, []byte(key), nil)
 		is(t, err, ferrite.ErrUndetermined)
 		equal(t, errors.Is(err, context.Canceled) || ferrite.Retryable(err), false)
@@ -49,22 +42,20 @@ func cancelAndSettle(t *testing.T, as release, markerPrefix string) {
 		entry, _ := direct.GetEntry(t.Context(), []byte(key))
 		equal(t, outcome, ferrite.Outcome{Committed: arrivesFirst, CommitTS: entry.CommitTS})
 		equal(t, must(direct.Outcome(t.Context(), token)), outcome)
-		if !arrivesFirst && markerPrefix != "" {
-			sentLongAgo := token[:strings.LastIndex(token, "-")] + "-1000"
-			is(t, errorOf(direct.Outcome(t.Context(), sentLongAgo)), ferrite.ErrTooOld)
-		}
 	}
 }
 
-func TestServersTokenDecidesWhetherAWriteIsRepeated(t *testing.T) {
+func TestOutcomeDecidesWhetherAWriteIsRepeated(t *testing.T) {
 	t.Parallel()
 	for outcome, want := range map[string]struct {
 		writes int32
 		err    error
 	}{"committed": {1, nil}, "rolled_back": {2, nil}, "too_old": {1, ferrite.ErrUndetermined}} {
 		var writes atomic.Int32
-		db := open(t, "", proxy(t, &ferritetest.Server{}, withoutTokens(func(m *message) {
+		db := open(t, proxy(t, &ferritetest.Server{}, func(m *message) {
 			switch {
+			case m.route == "token":
+				m.answer(http.StatusOK, `{"token": "t1"}`)
 			case m.route == "outcome" && m.has("t1"):
 				m.answer(http.StatusOK, `{"outcome": "`+outcome+`", "commit_ts": "7"}`)
 			case writes.Add(1) == 1:
@@ -72,17 +63,17 @@ func TestServersTokenDecidesWhetherAWriteIsRepeated(t *testing.T) {
 			default:
 				m.answer(http.StatusOK, `{"commit_ts": "8", "counters": []}`)
 			}
-		})))
+		}))
 		is(t, db.Delete(t.Context(), []byte("a")), want.err)
 		equal(t, writes.Load(), want.writes)
 	}
 }
 
-func TestTokensReplaceMarkersAndComeWithResponses(t *testing.T) {
+func TestTokensComeWithResponses(t *testing.T) {
 	t.Parallel()
 	server, ctx := ferritetest.Start(t), t.Context()
 	var fetched atomic.Int32
-	db := open(t, "markers/", proxy(t, server, func(m *message) {
+	db := open(t, proxy(t, server, func(m *message) {
 		if m.route == "token" {
 			fetched.Add(1)
 		}
@@ -100,7 +91,7 @@ func TestTokenFromBeforeARestoreIsReplaced(t *testing.T) {
 	t.Parallel()
 	server := ferritetest.Start(t)
 	var writes atomic.Int32
-	db := open(t, "", proxy(t, server, func(m *message) {
+	db := open(t, proxy(t, server, func(m *message) {
 		if m.isWrite() && writes.Add(1) == 1 {
 			m.answer(http.StatusGone, `{"error": {"code": "too_old", "retryable": false}}`)
 			return
@@ -109,19 +100,6 @@ func TestTokenFromBeforeARestoreIsReplaced(t *testing.T) {
 	}))
 	equal(t, must(db.Apply(t.Context(), nil, ferrite.Add([]byte("n"), 1))).Counters, []int64{1})
 	equal(t, writes.Load(), 2)
-}
-
-func TestDeleteDropsAMarkerThatIsRefused(t *testing.T) {
-	t.Parallel()
-	db := open(t, "markers/", proxy(t, &ferritetest.Server{}, withoutTokens(func(m *message) {
-		if m.has(`"put"`) {
-			m.answer(http.StatusUnprocessableEntity, `{"error": {"code": "refused", "retryable": false}}`)
-		} else {
-			m.answer(http.StatusOK, `{"commit_ts": "8"}`)
-		}
-	})))
-	is(t, db.Delete(t.Context(), []byte("a")), nil)
-	is(t, db.Put(t.Context(), []byte("a"), nil), ferrite.ErrRefused)
 }
 
 func TestCallsMoveToAnotherEndpoint(t *testing.T) {
@@ -144,10 +122,10 @@ func TestCallsMoveToAnotherEndpoint(t *testing.T) {
 	cutOff := func(m *message) {
 		m.answer(http.StatusServiceUnavailable, `{"error": {"code": "unavailable", "retryable": true}}`)
 	}
-	is(t, open(t, "", endpoints(cutOff)...).Put(t.Context(), []byte("a"), nil), nil)
-	is(t, errorOf(open(t, "", endpoints(func(*message) {})...).Get(t.Context(), []byte("a"))), nil)
+	is(t, open(t, endpoints(cutOff)...).Put(t.Context(), []byte("a"), nil), nil)
+	is(t, errorOf(open(t, endpoints(func(*message) {})...).Get(t.Context(), []byte("a"))), nil)
 
-	hung := open(t, "", proxy(t, server, func(m *message) { <-m.ctx.Done() }))
+	hung := open(t, proxy(t, server, func(m *message) { <-m.ctx.Done() }))
 	ctx, cancel := context.WithTimeout(t.Context(), 50*time.Millisecond)
 	defer cancel()
 	err := errorOf(hung.Get(ctx, []byte("a")))

@@ -5,8 +5,8 @@ info:
   description: |
     Reads, writes and watches transactional keys through an entry port.
 
-    Every operation is a POST with `Content-Type: application/json`. A request may go to any entry port, because no node keeps
-    state between requests. With TLS, the client certificate identifies the caller. Requests from web pages are rejected.
+    Every operation is a POST with `Content-Type: application/json`. A request may go to any entry port.
+    With TLS, the client certificate identifies the caller. Requests from web pages are rejected.
 
     A write has three outcomes. Status 200 means that it is committed. An `Error` with any code but `undetermined` means that it
     never takes effect. In every other case the outcome is unknown: after `undetermined`, a broken connection or a proxy's error.
@@ -64,7 +64,7 @@ paths:
               additionalProperties: false
               required: [keys]
               properties:
-                keys: {type: array, maxItems: 10000, items: {$ref: "#/components/schemas/Bytes"}}
+                keys: {type: array, maxItems: 2000000, items: {$ref: "#/components/schemas/Bytes"}}
                 ts: {$ref: "#/components/schemas/ReadTimestamp"}
                 stale_snapshot: {$ref: "#/components/schemas/StaleSnapshot"}
               not: {required: [ts, stale_snapshot]}
@@ -202,8 +202,9 @@ paths:
       operationId: commit
       summary: Commit a serializable transaction
       description: |
-        Make all reads at one timestamp, and list them here, including absent keys. The batch commits only if those reads would
-        return the same at its commit timestamp. Otherwise it fails with `conflict`: read again at a new timestamp, and repeat.
+        Make all reads at one timestamp, and list them here, including absent keys. Keys that the batch puts or deletes count as
+        read. The batch commits only if those reads would return the same at its commit timestamp. Otherwise it fails with
+        `conflict`: read again at a new timestamp, and repeat.
 
         A transaction that only reads needs no commit. Without mutations, only the checks are evaluated.
       requestBody:
@@ -216,10 +217,12 @@ paths:
               required: [ts, reads]
               properties:
                 ts: {$ref: "#/components/schemas/Timestamp"}
-                reads: {type: array, maxItems: 10000, items: {$ref: "#/components/schemas/Span"}}
+                reads: {type: array, maxItems: 2000000, items: {$ref: "#/components/schemas/Span"}}
                 checks: {$ref: "#/components/schemas/Checks"}
                 mutations: {$ref: "#/components/schemas/Mutations"}
                 token: {$ref: "#/components/schemas/Token"}
+                hold: {type: string, description: From the operation `hold`. It serves as the token.}
+              not: {required: [token, hold]}
       responses: *written
   /token:
     parameters: *parameters
@@ -342,6 +345,36 @@ paths:
             application/json:
               schema: {type: object}
         default: {$ref: "#/components/responses/Error"}
+  /hold:
+    parameters: *parameters
+    post:
+      operationId: hold
+      summary: Lock the keys on which a transaction keeps losing, before its next attempt reads them
+      description: |
+        Other writers of the keys wait until a `commit` with the hold, an `outcome` with the hold as its token, or the end of the
+        term. Send that request to the same node. If a node does not have the hold, a commit with it is `undetermined`.
+      requestBody:
+        required: true
+        content:
+          application/json:
+            schema:
+              type: object
+              additionalProperties: false
+              required: [keys]
+              properties:
+                keys: {type: array, minItems: 1, maxItems: 256, items: {$ref: "#/components/schemas/Bytes"}}
+                term_ms: {type: integer, minimum: 0, maximum: 10000, default: 1000}
+      responses:
+        "200":
+          description: The keys are locked.
+          content:
+            application/json:
+              schema:
+                type: object
+                required: [hold]
+                properties:
+                  hold: {type: string}
+        default: {$ref: "#/components/responses/Error"}
   /timestamp:
     parameters: *parameters
     post:
@@ -359,9 +392,10 @@ paths:
             application/json:
               schema:
                 type: object
-                required: [ts]
+                required: [ts, cluster_id]
                 properties:
                   ts: {$ref: "#/components/schemas/Timestamp"}
+                  cluster_id: {type: string, pattern: "^[0-9]+$"}
         default: {$ref: "#/components/responses/Error"}
   /stale-snapshot:
     parameters: *parameters
@@ -400,7 +434,7 @@ paths:
         - name: Last-Event-ID
           in: header
           description: Resumes a watch. It replaces `after`, and turns `snapshot` off.
-          schema: {$ref: "#/components/schemas/Timestamp"}
+          schema: {$ref: "#/components/schemas/Checkpoint"}
       requestBody:
         required: true
         content:
@@ -416,7 +450,7 @@ paths:
                 start: {$ref: "#/components/schemas/Bytes"}
                 end: {$ref: "#/components/schemas/Bytes"}
                 after:
-                  $ref: "#/components/schemas/Timestamp"
+                  $ref: "#/components/schemas/Checkpoint"
                   description: Delivers the changes above this checkpoint. The default is now.
                 snapshot: {type: boolean, default: false, description: First delivers the values at the start as puts.}
                 old_values: {type: boolean, default: false}
@@ -494,6 +528,10 @@ components:
       description: A timestamp of this cluster. It is a string, because many JSON parsers round 64-bit numbers.
       type: string
       pattern: "^[0-9]{1,19}$"
+    Checkpoint:
+      description: A timestamp, `@` and the ID of its cluster. Another cluster rejects it. A request can have a timestamp alone.
+      type: string
+      pattern: "^[0-9]{1,19}(@[0-9]{1,20})?$"
     ReadTimestamp:
       $ref: "#/components/schemas/Timestamp"
       description: The snapshot to read. The default is a new timestamp, which no other request gets.
@@ -546,7 +584,7 @@ components:
         end: {$ref: "#/components/schemas/Bytes"}
     Checks:
       type: array
-      maxItems: 10000
+      maxItems: 2000000
       items:
         description: A key and one condition, which must hold at the commit timestamp. For a bound, an absent key counts as zero.
         type: object
@@ -564,7 +602,7 @@ components:
     Mutations:
       description: Each key can have one mutation.
       type: array
-      maxItems: 10000
+      maxItems: 2000000
       items:
         oneOf:
           - $ref: "#/components/schemas/Put"
@@ -608,7 +646,7 @@ components:
         changes: {type: array, items: {$ref: "#/components/schemas/Change"}}
         checkpoint:
           description: Every change up to this timestamp has been delivered. Null in all batches of a snapshot but the last.
-          oneOf: [{$ref: "#/components/schemas/Timestamp"}, {type: "null"}]
+          oneOf: [{$ref: "#/components/schemas/Checkpoint"}, {type: "null"}]
         snapshot: {type: boolean, description: True if the changes are the initial values.}
     Change:
       type: object
@@ -664,4 +702,5 @@ components:
                 key: {$ref: "#/components/schemas/Bytes"}
                 value: {$ref: "#/components/schemas/Bytes"}
                 commit_ts: {$ref: "#/components/schemas/Timestamp"}
+                expires_at_ms: {type: integer, format: int64}
             token: {type: string, description: Identifies an undetermined write for `outcome`.}

@@ -11,8 +11,9 @@ use tokio::time::{Instant, timeout, timeout_at};
 use crate::budget::Share;
 use crate::failure::{Code, Failure};
 
-/// Fits the largest default value in hexadecimal.
-const BYTES_MAX: usize = 20 << 20;
+const BYTES_MAX: usize = 256 << 20;
+/// A body of unknown length reserves this much memory, so it cannot be larger. It fits the largest default value in hexadecimal.
+const CHUNKED_BYTES_MAX: usize = 20 << 20;
 /// A body up to this size is limited only by the number of requests.
 const UNCOUNTED_BYTES: usize = 16 << 10;
 /// A caller has stalled if it takes longer than [`STEP_TIMEOUT`] to send this much.
@@ -39,17 +40,18 @@ impl Upload {
 
     /// Returns the body, and the memory that its request must keep. It waits for that memory for up to `patience`.
     pub async fn read(&mut self, share: &Share, patience: Duration) -> Result<(Vec<u8>, Option<Reservation>), Failure> {
-        check_length(self.length.unwrap_or(0))?;
+        let bytes_max = if self.length.is_some() { BYTES_MAX } else { CHUNKED_BYTES_MAX };
+        check_length(self.length.unwrap_or(0), bytes_max)?;
         let (mut body, mut memory, mut deadline) = (Vec::new(), None, Instant::now() + STEP_TIMEOUT);
         self.is_arriving = true;
         while let Some(chunk) = timeout_at(deadline, self.chunks.next()).await.map_err(|_| stalled())? {
             let chunk = chunk.map_err(|error| Failure::invalid(format!("the body is incomplete: {error}")))?;
             let length = body.len() + chunk.len();
-            check_length(length)?;
+            check_length(length, bytes_max)?;
             // All at once, because bodies that each hold a part could wait for each other.
             let needs_memory = length > UNCOUNTED_BYTES && memory.is_none();
             if needs_memory {
-                memory = Some(share.take(self.length.unwrap_or(BYTES_MAX), patience).await?);
+                memory = Some(share.take(self.length.unwrap_or(bytes_max), patience).await?);
                 body.reserve_exact(self.length.unwrap_or(0));
             }
             if needs_memory || length / STEP_BYTES > body.len() / STEP_BYTES {
@@ -70,11 +72,11 @@ impl Upload {
     }
 }
 
-fn check_length(bytes: usize) -> Result<(), Failure> {
-    if bytes <= BYTES_MAX {
+fn check_length(bytes: usize, bytes_max: usize) -> Result<(), Failure> {
+    if bytes <= bytes_max {
         return Ok(());
     }
-    let message = format!("has at least {bytes} bytes, and the limit is {BYTES_MAX}: divide the request");
+    let message = format!("has at least {bytes} bytes, and the limit is {bytes_max}: divide the request");
     Err(Failure::new(Code::TooLarge, message).in_field("body"))
 }
 

@@ -70,7 +70,7 @@ impl Code {
     }
 
     fn of(error: &Error) -> Code {
-        match (error.hint(), error.abort_kind(), error) {
+        match (error.hint(), error.last_code(), error) {
             // The cause of an unknown outcome can be any other error.
             (Hint::Undetermined, ..) => Code::Undetermined,
             (_, Some(ErrorCode::BelowSafePoint | ErrorCode::BrokenHistory), _) => Code::TooOld,
@@ -110,7 +110,7 @@ impl Failure {
             Code::CheckFailed,
             format!("check {index} does not hold, so nothing was written"),
         );
-        let current = current.map(|entry| EntryView::new(entry, None));
+        let current = current.map(EntryView::from);
         failure.error.check = Some(FailedCheck { index, current });
         failure
     }
@@ -176,7 +176,7 @@ impl From<Error> for Failure {
         let code = Code::of(&error);
         let mut failure = match &error {
             // The client's own text would add advice about its options.
-            Error::Refused { message } => Failure::new(code, ErrorCode::detach(message).0),
+            Error::Refused { message, .. } => Failure::new(code, message),
             _ => Failure::new(code, base::log::chain(&error).to_string()),
         };
         failure.error.reason = Some(error.code())
@@ -212,8 +212,8 @@ mod tests {
 
     #[test]
     fn the_code_of_a_store_decides_and_becomes_the_reason() {
-        let message = ErrorCode::NoGrant.attach("any text");
-        let details = Failure::from(Error::Refused { message }).error;
+        let error = Error::from_store(&ErrorCode::NoGrant.attach("any text"));
+        let details = Failure::from(error).error;
         assert_eq!(
             (details.code, details.reason, details.message.as_str()),
             (Code::Denied, Some("no_grant"), "any text")
@@ -229,11 +229,12 @@ mod tests {
             (ErrorCode::Other, Code::Refused),
         ] {
             let cause = || Error::Refused {
-                message: code.attach("any text"),
+                code,
+                message: "any text".into(),
             };
             assert_eq!(Failure::of_write(cause()).code(), definite);
             let last = Some(Box::new(cause()));
-            let unknown = Failure::of_write(Error::Undetermined { last });
+            let unknown = Failure::of_write(Error::Undetermined { token: None, last });
             assert_eq!((unknown.code(), unknown.error.retryable), (Code::Undetermined, false));
         }
         let (address, what) = Default::default();

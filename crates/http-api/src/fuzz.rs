@@ -6,7 +6,6 @@ use net::limits::KEY_BYTES_MAX;
 use serde_json::Value;
 
 use crate::failure::Failure;
-use crate::json::ITEMS_MAX;
 use crate::request::{self, Operation, Parameters};
 
 /// An error repeats no value, and only the start of each name in the path of its field. JSON can escape a byte as six.
@@ -51,8 +50,8 @@ fn check_operation(operation: &Operation) {
     let check_token = |token: &CommitToken| assert_eq!(token.to_string().parse().ok().as_ref(), Some(token));
     match operation {
         Operation::Get { key, .. } | Operation::Turn { key, .. } | Operation::EndTurn { key, .. } => check_key(key),
-        Operation::BatchGet { keys, .. } => keys.iter().for_each(check_key),
-        Operation::Scan(scan) => assert!((1..=ITEMS_MAX).contains(&scan.options.limit)),
+        Operation::BatchGet { keys, .. } | Operation::Hold { keys, .. } => keys.iter().for_each(check_key),
+        Operation::Scan(scan) => assert!((1..=request::LIMIT_MAX).contains(&scan.options.limit)),
         Operation::Write(write) => write.token.iter().for_each(check_token),
         Operation::Outcome(token) => check_token(token),
         _ => {}

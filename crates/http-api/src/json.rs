@@ -10,15 +10,16 @@ use serde::de::{self, DeserializeSeed, MapAccess, SeqAccess, Visitor};
 use crate::failure::{Code, Failure};
 
 /// The items of one list.
-pub const ITEMS_MAX: usize = 10_000;
+pub const ITEMS_MAX: usize = 2_000_000;
 /// The largest integer that every JSON library keeps exact.
 pub const EXACT_MAX: i64 = (1 << 53) - 1;
 /// As in `{"mutations": [{"key": {"hex": "00"}}]}`.
 const DEPTH_MAX: usize = 4;
 const FIELDS_MAX: usize = 16;
 const NAME_BYTES_MAX: usize = 64;
-/// The values of a whole body. Three full lists fit.
-const VALUES_MAX: usize = 20 * ITEMS_MAX;
+/// A body can have this many values, and one more for each [`BYTES_PER_VALUE`]. Its size thus limits the memory of its tree.
+const FREE_VALUES: usize = 200_000;
+const BYTES_PER_VALUE: usize = 6;
 /// Windows programs start a file with it.
 const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
 
@@ -42,6 +43,7 @@ pub struct Fields(Vec<(String, Json)>);
 struct Parser {
     depth: usize,
     values: usize,
+    values_max: usize,
     is_too_large: bool,
     /// The path to the error, from the inside out.
     path: Vec<String>,
@@ -50,7 +52,10 @@ struct Parser {
 impl Json {
     pub fn parse(body: &[u8]) -> Result<Json, Failure> {
         let mut input = serde_json::Deserializer::from_slice(body.strip_prefix(BYTE_ORDER_MARK).unwrap_or(body));
-        let mut parser = Parser::default();
+        let mut parser = Parser {
+            values_max: FREE_VALUES + body.len() / BYTES_PER_VALUE,
+            ..Parser::default()
+        };
         let parsed = parser.deserialize(&mut input).and_then(|json| input.end().map(|()| json));
         parsed.map_err(|error| {
             let code = if parser.is_too_large { Code::TooLarge } else { Code::Invalid };
@@ -120,7 +125,7 @@ impl<'de> DeserializeSeed<'de> for &mut Parser {
 
     fn deserialize<D: de::Deserializer<'de>>(self, input: D) -> Result<Json, D::Error> {
         self.values += 1;
-        self.check_count(self.values, VALUES_MAX, "values in the body")?;
+        self.check_count(self.values, self.values_max, "values in a body of this size")?;
         input.deserialize_any(self)
     }
 }

@@ -12,7 +12,7 @@
 //!
 //! - After any error but `undetermined`, a write never takes effect.
 //! - A write that has started also finishes if its caller disconnects, so it leaves no locks behind.
-//! - No request depends on an earlier one having reached the same node.
+//! - No request depends on an earlier one having reached the same node. A commit that misses its hold is only repeated.
 //! - No caller can take more than half of a `budget`.
 
 mod body;
@@ -21,6 +21,7 @@ mod call;
 mod failure;
 #[doc(hidden)]
 pub mod fuzz;
+mod holds;
 mod json;
 mod metrics;
 mod reads;

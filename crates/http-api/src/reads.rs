@@ -114,7 +114,10 @@ impl Steps {
 }
 
 pub async fn timestamp(call: &Call) -> Result<Response, Failure> {
-    Ok(response::small(&json!({ "ts": Digits(call.read_ts(None).await?.0) })))
+    let (ts, cluster_id) = (call.read_ts(None).await?, call.client().pd().cluster_id());
+    Ok(response::small(
+        &json!({ "ts": Digits(ts.0), "cluster_id": Digits(cluster_id) }),
+    ))
 }
 
 pub async fn stale_snapshot(call: &Call, keys: KeyRange) -> Result<Response, Failure> {
@@ -161,7 +164,7 @@ where
 }
 
 async fn read_one(view: &View<'_>, key: Bytes) -> Result<(Found, usize), Failure> {
-    let entry = view.snapshot().get_exact_entry(key).await?.map(EntryView::from);
+    let entry = view.snapshot().get_entry(key).await?.map(EntryView::from);
     let (ts, bytes) = (Digits(view.ts.0), entry.as_ref().map_or(0, EntryView::bytes));
     Ok((Found::One { ts, entry }, bytes))
 }
@@ -170,8 +173,8 @@ async fn read_batch(view: &View<'_>, keys: &[Bytes]) -> Result<(Found, usize), F
     let (mut steps, mut asked) = (Steps::default(), 0);
     while asked < keys.len() {
         let end = keys.len().min(asked + steps.next(asked, BATCH_BYTES_MAX));
-        for exact in view.snapshot().batch_get_exact_entries(keys[asked..end].to_vec()).await? {
-            steps.push(exact.into());
+        for entry in view.snapshot().batch_get_entries(keys[asked..end].to_vec()).await? {
+            steps.push(entry.into());
         }
         if steps.bytes > BATCH_BYTES_MAX {
             let message = format!("the entries exceed {BATCH_BYTES_MAX} bytes: read fewer keys at once, with the same ts");
@@ -189,9 +192,9 @@ async fn read_page(view: &View<'_>, scan: &Scan) -> Result<(Found, usize), Failu
         let before = steps.entries.len();
         let limit = steps.next(before, PAGE_BYTES).min(options.limit - before);
         let snapshot = view.snapshot();
-        let mut entries = snapshot.scan_exact_entries(range.clone(), ScanOptions { limit, ..options });
-        while let Some(exact) = entries.try_next().await? {
-            steps.push(exact.into());
+        let mut entries = snapshot.scan_entries(range.clone(), ScanOptions { limit, ..options });
+        while let Some(entry) = entries.try_next().await? {
+            steps.push(entry.into());
             if steps.entries.len() == before + limit || steps.bytes >= PAGE_BYTES {
                 rest = steps
                     .entries

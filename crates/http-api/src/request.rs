@@ -4,22 +4,24 @@
 mod tests;
 
 use std::ops::RangeInclusive;
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use base::Ts;
 use bytes::Bytes;
-use client::{Check, CommitToken, KeyRange, Mutation, ScanOptions, WatchOptions};
+use client::{Check, Checkpoint, CommitToken, KeyRange, Mutation, ScanOptions, WatchOptions};
 use net::limits::KEY_BYTES_MAX;
 use net::listen::MESSAGE_MAX;
 
 use crate::failure::{Code, Failure};
-use crate::json::{EXACT_MAX, Fields, ITEMS_MAX, Json};
+use crate::json::{EXACT_MAX, Fields, Json};
 use crate::stale::{self, StaleSnapshot};
 
 const TIMEOUT_DEFAULT: Duration = Duration::from_secs(5);
 const TIMEOUT_MS_MAX: u64 = 60_000;
 const KEYSPACE_BYTES_MAX: usize = 64;
 const LIMIT_DEFAULT: u64 = 1000;
+pub const LIMIT_MAX: usize = 10_000;
+const HELD_KEYS_MAX: usize = 256;
 const TTL_MS_MAX: u64 = 1000 << 36;
 const TERM_MS_DEFAULT: u64 = 1000;
 const TERM_MS_MAX: u64 = 10_000;
@@ -30,7 +32,7 @@ const DIGITS_MAX: usize = 19;
 pub type Parser = fn(&mut Fields) -> Result<Operation, Failure>;
 
 /// By the last segment of their path.
-pub const PARSERS: [(&str, Parser); 14] = [
+pub const PARSERS: [(&str, Parser); 15] = [
     ("get", get),
     ("batch-get", batch_get),
     ("scan", scan),
@@ -42,6 +44,7 @@ pub const PARSERS: [(&str, Parser); 14] = [
     ("outcome", |fields| fields.required("token", token).map(Operation::Outcome)),
     ("turn", turn),
     ("end-turn", end_turn),
+    ("hold", hold),
     ("timestamp", |_| Ok(Operation::Timestamp)),
     ("stale-snapshot", |fields| span(fields).map(Operation::StaleSnapshot)),
     ("watch", watch),
@@ -64,6 +67,7 @@ pub enum Operation {
     Outcome(CommitToken),
     Turn { key: Bytes, ticket: Option<Ts>, term: Duration },
     EndTurn { key: Bytes, ticket: Ts },
+    Hold { keys: Vec<Bytes>, term: Duration },
     Timestamp,
     StaleSnapshot(KeyRange),
     Watch(KeyRange, WatchOptions),
@@ -91,6 +95,8 @@ pub struct Write {
     pub checks: Vec<Check>,
     pub mutations: Vec<Mutation>,
     pub token: Option<CommitToken>,
+    /// Replaces the token.
+    pub hold: Option<CommitToken>,
 }
 
 impl Parameters {
@@ -126,6 +132,12 @@ pub fn parse_ts(text: &str) -> Result<Ts, Failure> {
     ts.ok_or_else(|| Failure::invalid("expected a timestamp from an earlier response, as a string of digits"))
 }
 
+pub fn parse_checkpoint(text: &str) -> Result<Checkpoint, Failure> {
+    let (ts, _) = text.split_once('@').unwrap_or((text, ""));
+    let checkpoint = text.parse().ok().filter(|_| is_digits(ts));
+    checkpoint.ok_or_else(|| Failure::invalid("expected a checkpoint or a timestamp from an earlier response, as a string"))
+}
+
 fn get(fields: &mut Fields) -> Result<Operation, Failure> {
     let (key, moment) = (fields.required("key", key)?, moment(fields)?);
     Ok(Operation::Get { key, moment })
@@ -138,7 +150,7 @@ fn batch_get(fields: &mut Fields) -> Result<Operation, Failure> {
 }
 
 fn scan(fields: &mut Fields) -> Result<Operation, Failure> {
-    let limit = fields.optional("limit", |limit| within(limit, 1..=ITEMS_MAX as u64))?;
+    let limit = fields.optional("limit", |limit| within(limit, 1..=LIMIT_MAX as u64))?;
     let options = ScanOptions {
         limit: limit.unwrap_or(LIMIT_DEFAULT) as usize,
         reverse: flag(fields, "reverse")?,
@@ -152,7 +164,7 @@ fn watch(fields: &mut Fields) -> Result<Operation, Failure> {
     let defaults = WatchOptions::default();
     let progress_ms = fields.optional("progress_ms", |ms| within(ms, 0..=PROGRESS_MS_MAX))?;
     let options = WatchOptions {
-        after: fields.optional("after", timestamp)?,
+        after: fields.optional("after", |after| parse_checkpoint(&text(after).unwrap_or_default()))?,
         snapshot: flag(fields, "snapshot")?,
         old_values: flag(fields, "old_values")?,
         progress_interval: progress_ms.map_or(defaults.progress_interval, Duration::from_millis),
@@ -166,9 +178,27 @@ fn watch(fields: &mut Fields) -> Result<Operation, Failure> {
 
 fn turn(fields: &mut Fields) -> Result<Operation, Failure> {
     let (key, ticket) = (fields.required("key", key)?, fields.optional("ticket", timestamp)?);
+    Ok(Operation::Turn {
+        key,
+        ticket,
+        term: term(fields)?,
+    })
+}
+
+fn hold(fields: &mut Fields) -> Result<Operation, Failure> {
+    let keys = fields.required("keys", |keys| keys.list(key))?;
+    if !(1..=HELD_KEYS_MAX).contains(&keys.len()) {
+        return Err(Failure::invalid(format!("expected 1 to {HELD_KEYS_MAX} keys")).in_field("keys"));
+    }
+    Ok(Operation::Hold {
+        keys,
+        term: term(fields)?,
+    })
+}
+
+fn term(fields: &mut Fields) -> Result<Duration, Failure> {
     let term_ms = fields.optional("term_ms", |ms| within(ms, 0..=TERM_MS_MAX))?;
-    let term = Duration::from_millis(term_ms.unwrap_or(TERM_MS_DEFAULT));
-    Ok(Operation::Turn { key, ticket, term })
+    Ok(Duration::from_millis(term_ms.unwrap_or(TERM_MS_DEFAULT)))
 }
 
 fn end_turn(fields: &mut Fields) -> Result<Operation, Failure> {
@@ -185,11 +215,21 @@ fn commit(fields: &mut Fields) -> Result<Operation, Failure> {
 fn write(fields: &mut Fields, reads: Option<(Ts, Vec<KeyRange>)>) -> Result<Operation, Failure> {
     let checks = fields.optional("checks", |checks| checks.list(|item| item.object(check)))?;
     let mutations = fields.optional("mutations", |mutations| mutations.list(|item| item.object(mutation)))?;
+    let hold = if reads.is_some() {
+        fields.optional("hold", token)?
+    } else {
+        None
+    };
     Ok(Operation::Write(Write {
         reads,
         checks: checks.unwrap_or_default(),
         mutations: mutations.unwrap_or_default(),
-        token: fields.optional("token", token)?,
+        token: if hold.is_none() {
+            fields.optional("token", token)?
+        } else {
+            None
+        },
+        hold,
     }))
 }
 
@@ -267,9 +307,9 @@ fn delete(fields: &mut Fields) -> Result<Mutation, Failure> {
 fn with_expiry(mutation: Mutation, fields: &mut Fields) -> Result<Mutation, Failure> {
     let mut milliseconds = |name| fields.optional(name, |ms| within(ms, 1..=TTL_MS_MAX));
     if let Some(ttl_ms) = milliseconds("ttl_ms")? {
-        Ok(mutation.with_ttl_ms(ttl_ms))
+        Ok(mutation.with_ttl(Duration::from_millis(ttl_ms)))
     } else if let Some(expires_at_ms) = milliseconds("expires_at_ms")? {
-        Ok(mutation.until_ms(expires_at_ms))
+        Ok(mutation.with_ttl(UNIX_EPOCH + Duration::from_millis(expires_at_ms)))
     } else {
         Ok(mutation)
     }

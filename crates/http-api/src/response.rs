@@ -1,4 +1,4 @@
-//! The JSON forms that all responses share. They follow `ferrite ctl --plain-json`.
+//! The JSON forms that all responses share. They follow `ferrite ctl --json`.
 
 use std::fmt::Display;
 
@@ -6,7 +6,7 @@ use axum::body::Body;
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::Response;
 use bytes::Bytes;
-use client::{Entry, ExactEntry};
+use client::Entry;
 use serde::{Serialize, Serializer};
 
 /// A key or a value: text if it is valid UTF-8, and otherwise `{"hex": ...}`.
@@ -42,24 +42,20 @@ impl<T: Display> Serialize for Digits<T> {
 }
 
 impl EntryView {
-    pub fn new(entry: Entry, expires_at_ms: Option<u64>) -> EntryView {
-        EntryView {
-            key: Data(entry.key),
-            value: Data(entry.value),
-            commit_ts: Digits(entry.commit_ts.0),
-            expires_at_ms,
-        }
-    }
-
     /// Returns the size of the key and the value.
     pub fn bytes(&self) -> usize {
         self.key.0.len() + self.value.0.len()
     }
 }
 
-impl From<ExactEntry> for EntryView {
-    fn from(exact: ExactEntry) -> EntryView {
-        EntryView::new(exact.entry, exact.expires_at_ms)
+impl From<Entry> for EntryView {
+    fn from(entry: Entry) -> EntryView {
+        EntryView {
+            expires_at_ms: entry.expires_at_ms(),
+            key: Data(entry.key),
+            value: Data(entry.value),
+            commit_ts: Digits(entry.commit_ts.0),
+        }
     }
 }
 

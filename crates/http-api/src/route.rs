@@ -15,7 +15,7 @@ use crate::call::{Call, by_size};
 use crate::failure::{Code, Failure};
 use crate::request::{self, Operation, Parameters};
 use crate::sessions::Sessions;
-use crate::{metrics, reads, tokens, turns, watch, writes};
+use crate::{holds, metrics, reads, tokens, turns, watch, writes};
 
 const PREFIX: &str = "/kv/v1/";
 const DESCRIPTION_NAME: &str = "openapi.yaml";
@@ -85,9 +85,10 @@ async fn dispatch(shared: &Shared, head: &Parts, call: Call, operation: Operatio
         Operation::Outcome(token) => Box::pin(tokens::outcome(&call, token)).await,
         Operation::Turn { key, ticket, term } => Box::pin(turns::request(&call, key, ticket, term)).await,
         Operation::EndTurn { key, ticket } => Box::pin(turns::end(&call, key, ticket)).await,
+        Operation::Hold { keys, term } => Box::pin(holds::begin(call, keys, term)).await,
         Operation::Watch(range, mut options) => {
             if let Some(id) = head.headers.get("last-event-id") {
-                let after = request::parse_ts(id.to_str().unwrap_or_default());
+                let after = request::parse_checkpoint(id.to_str().unwrap_or_default());
                 options.after = Some(after.map_err(|failure| failure.in_field("Last-Event-ID"))?);
                 options.snapshot = false;
             }

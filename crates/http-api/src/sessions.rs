@@ -16,6 +16,7 @@ use tokio::sync::OnceCell;
 
 use crate::budget::{Budgets, Share};
 use crate::failure::{Code, Failure};
+use crate::holds::Holds;
 
 /// A further session replaces another in the cache. That one lives on until its requests and watches have ended.
 const SESSIONS_MAX: usize = 1024;
@@ -44,6 +45,7 @@ pub struct Session {
     pub shares: Arc<Budgets<Share>>,
     /// The greatest timestamp that it has got from PD.
     pub newest_ts: AtomicU64,
+    pub holds: Holds,
     pipes: Pipes,
     api: Api,
     client: OnceCell<TxnClient>,
@@ -79,6 +81,7 @@ impl Sessions {
         let session = Arc::new(Session {
             shares,
             newest_ts: AtomicU64::new(0),
+            holds: Holds::default(),
             pipes,
             api: key.1.clone().map_or(Api::V1, |name| Api::V2(Keyspace::Name(name))),
             client: OnceCell::new(),

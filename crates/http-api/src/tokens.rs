@@ -33,6 +33,7 @@ pub async fn add_next(session: &Arc<Session>, response: &mut Response) {
 }
 
 pub async fn outcome(call: &Call, token: CommitToken) -> Result<Response, Failure> {
+    call.session.holds.take(&token);
     Ok(response::small(&match call.client().outcome(&token).await? {
         Outcome::Committed(commit_ts) => json!({ "outcome": "committed", "commit_ts": Digits(commit_ts.0) }),
         Outcome::RolledBack => json!({ "outcome": "rolled_back" }),

@@ -12,7 +12,7 @@ use axum::body::Body;
 use axum::response::{IntoResponse as _, Response};
 use base::Ts;
 use bytes::Bytes;
-use client::{Change, ChangeBatch, ChangeDetails, ChangeKind, KeyRange, Watch, WatchError, WatchOptions};
+use client::{Change, ChangeBatch, ChangeKind, Checkpoint, KeyRange, Watch, WatchError, WatchOptions};
 use futures::{StreamExt as _, stream};
 use net::limits::Reservation;
 use serde::Serialize;
@@ -49,7 +49,7 @@ struct Feed {
 #[derive(Serialize)]
 struct BatchView {
     changes: Vec<ChangeView>,
-    checkpoint: Option<Digits>,
+    checkpoint: Option<Digits<Checkpoint>>,
     snapshot: bool,
 }
 
@@ -118,15 +118,15 @@ impl Feed {
                 checkpoint: watch.checkpoint(),
                 snapshot: false,
             };
-            self.send_batch(start, &[]).await?;
+            self.send_batch(start).await?;
         }
         // The memory of the large buffer, and the commit that needs it.
         let mut large: Option<(Reservation, Ts)> = None;
         while let Some(next) = watch.next().await {
             match next {
                 Ok(batch) => {
-                    let (checkpoint, details) = (batch.checkpoint, watch.details().to_vec());
-                    self.send_batch(batch, &details).await?;
+                    let checkpoint = batch.checkpoint;
+                    self.send_batch(batch).await?;
                     if let Some(_memory) = large.take_if(|(_, commit_ts)| checkpoint >= *commit_ts) {
                         watch = self.resume(checkpoint, BUFFER_BYTES).await?;
                     }
@@ -144,7 +144,7 @@ impl Feed {
         Ok(())
     }
 
-    async fn resume(&self, checkpoint: Ts, buffer_bytes_max: usize) -> Result<Watch, Failure> {
+    async fn resume(&self, checkpoint: Checkpoint, buffer_bytes_max: usize) -> Result<Watch, Failure> {
         let options = WatchOptions {
             after: Some(checkpoint),
             snapshot: false,
@@ -155,14 +155,16 @@ impl Feed {
         Ok(client.watch(self.range.clone(), options).await?)
     }
 
-    async fn send_batch(&self, batch: ChangeBatch, details: &[ChangeDetails]) -> Result<(), Failure> {
+    async fn send_batch(&self, batch: ChangeBatch) -> Result<(), Failure> {
         let size = |change: &Change| change.key.len() + change.value.len() + change.old_value.as_ref().map_or(0, Bytes::len);
         let (bytes, snapshot) = (batch.changes.iter().map(size).sum(), batch.snapshot);
         // A caller that resumed in the middle of a snapshot would miss the rest of it.
-        let id = Some(batch.checkpoint.0).filter(|checkpoint| *checkpoint > 0 || !snapshot);
+        let id = Some(batch.checkpoint).filter(|checkpoint| checkpoint.ts > Ts(0) || !snapshot);
         let view = BatchView {
-            changes: std::iter::zip(batch.changes, details)
-                .map(|(change, details)| ChangeView::new(change, details, snapshot))
+            changes: batch
+                .changes
+                .into_iter()
+                .map(|change| ChangeView::new(change, snapshot))
                 .collect(),
             checkpoint: id.map(Digits),
             snapshot,
@@ -187,8 +189,9 @@ impl Feed {
 }
 
 impl ChangeView {
-    fn new(change: Change, details: &ChangeDetails, is_initial: bool) -> ChangeView {
+    fn new(change: Change, is_initial: bool) -> ChangeView {
         ChangeView {
+            expires_at_ms: change.expires_at_ms(),
             kind: change.kind.name(),
             key: Data(change.key),
             end_key: change.kind.is_range().then_some(Data(change.end_key)),
@@ -196,15 +199,14 @@ impl ChangeView {
             old_value: change.old_value.map(Data),
             commit_ts: Digits(change.commit_ts.0),
             start_ts: Digits(change.start_ts.0),
-            value_ts: is_initial.then_some(Digits(details.value_ts.0)),
-            expires_at_ms: details.expires_at_ms,
-            expired: details.is_expiry,
+            value_ts: is_initial.then_some(Digits(change.value_ts.0)),
+            expired: change.is_expiry,
         }
     }
 }
 
 /// `line` has its newline. The ID follows it, so that a script never stores the ID of data that was cut short.
-fn event(name: &str, id: Option<u64>, line: &[u8]) -> Vec<u8> {
+fn event(name: &str, id: Option<Checkpoint>, line: &[u8]) -> Vec<u8> {
     let id = id.map(|id| format!("id: {id}\n")).unwrap_or_default();
     [b"event: ", name.as_bytes(), b"\ndata: ", line, id.as_bytes(), b"\n"].concat()
 }

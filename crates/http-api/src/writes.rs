@@ -22,16 +22,31 @@ pub async fn write(call: Call, write: Write) -> Result<Response, Failure> {
 
 async fn run(call: Call, write: Write) -> Result<Response, Failure> {
     let token = write.token.as_ref();
-    let reads = write
-        .reads
-        .filter(|(_, ranges)| !ranges.is_empty() && !write.mutations.is_empty());
+    let reads = write.reads.filter(|_| !write.mutations.is_empty());
     if let Some(token) = token {
         call.check_past(token.start_ts(), "token").await?;
     }
     if let Some((ts, _)) = &reads {
         call.check_past(*ts, "ts").await?;
     }
-    let applied = call.client().apply_with(write.checks, write.mutations, reads, token).await;
+    let applied = match &write.hold {
+        None => call.client().apply_with(write.checks, write.mutations, reads, token).await,
+        Some(hold) => {
+            let missing = || {
+                Failure::new(
+                    Code::Undetermined,
+                    "this node does not have the hold: settle it with `outcome`",
+                )
+            };
+            let held = call
+                .session
+                .holds
+                .take(hold)
+                .ok_or_else(|| missing().with_callers_token(Some(hold)))?;
+            Box::pin(call.client().apply_held(write.checks, write.mutations, reads, held)).await
+        }
+    };
+    let token = token.or(write.hold.as_ref());
     match applied.map_err(|error| Failure::of_write(error).with_callers_token(token))? {
         // Nothing may fail from here on, so this response takes no budget. It is about as large as its request.
         Applied::Committed { commit_ts, counters } => {

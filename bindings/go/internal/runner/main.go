@@ -24,7 +24,7 @@ var handles sync.Map
 
 var classes = map[error]string{
 	ferrite.ErrUnavailable: "deadline",
-	ferrite.ErrLeaseLost:   "lease_lost",
+	ferrite.ErrCheckFailed: "check_failed",
 	ferrite.ErrTooOld:      "too_old",
 }
 
@@ -60,9 +60,15 @@ func response(text string, err error) string {
 	if !isRenamed {
 		class = details.Kind.Error()
 	}
+	if errors.Is(err, ferrite.ErrLeaseLost) {
+		class = "lease_lost"
+	}
 	text = fmt.Sprintf("error class=%s retryable=%t hint=%x message=%x", class, ferrite.Retryable(err), details.Hint(), err.Error())
 	if details.Reason != "" {
 		text += " reason=" + details.Reason
+	}
+	if class == "check_failed" {
+		text += " " + failedText(details)
 	}
 	if details.Token != "" {
 		text += " token=" + details.Token

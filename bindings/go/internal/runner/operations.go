@@ -3,10 +3,10 @@ package main
 // Translates the suite's operations. Every transaction is optimistic and serializable, whatever its options say.
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
-	"math"
 	"strings"
 	"time"
 
@@ -65,17 +65,13 @@ func onClient(ctx context.Context, db client, verb string, f fields) (string, er
 	case "begin":
 		handles.Store(f["as"], db.Begin())
 	case "snapshot":
-		var snapshot ferrite.Reader = db
-		if f.number("ts") != math.MaxUint64 {
-			snapshot = db.SnapshotAt(f.number("ts"))
-		}
-		handles.Store(f["as"], snapshot)
+		handles.Store(f["as"], db.SnapshotAt(f.number("ts")))
 	case "stale_snapshot":
 		handles.Store(f["as"], db.StaleSnapshot(f.keys()))
 	case "run":
 		return run(ctx, db, f)
-	case "apply":
-		return apply(ctx, db, f)
+	case "apply", "try_apply":
+		return apply(ctx, db, verb, f)
 	case "outcome":
 		outcome, err := db.Outcome(ctx, f["token"])
 		if !outcome.Committed {
@@ -165,8 +161,8 @@ func read(ctx context.Context, reader ferrite.Reader, verb string, f fields) (st
 
 func scan(ctx context.Context, reader ferrite.Reader, f fields) (entries []ferrite.Entry, _ error) {
 	var options []ferrite.ScanOption
-	if limit := f.number("limit"); limit > 0 {
-		options = append(options, ferrite.Limit(int(limit)))
+	if f["limit"] != "" {
+		options = append(options, ferrite.Limit(int(f.number("limit"))))
 	}
 	if f.flag("reverse") {
 		options = append(options, ferrite.Reverse())
@@ -210,21 +206,25 @@ func run(ctx context.Context, db client, f fields) (string, error) {
 	return fmt.Sprintf("number=%d value=%x", calls, next), err
 }
 
-func apply(ctx context.Context, db client, f fields) (string, error) {
+func apply(ctx context.Context, db client, verb string, f fields) (string, error) {
 	checks := mapped(f.list("checks"), check)
 	if lock, isGuarded := f.handle("lease").(*ferrite.Lock); isGuarded {
 		checks = append(checks, lock.Guard())
 	}
 	applied, err := db.Apply(ctx, checks, mapped(f.list("mutations"), mutation)...)
 	var failed *ferrite.Error
-	switch {
-	case !errors.Is(err, ferrite.ErrCheckFailed) || !errors.As(err, &failed):
-		counters := joined(applied.Counters, func(counter int64) string { return fmt.Sprint(counter) })
-		return fmt.Sprintf("number=%d counters=%s", applied.CommitTS, counters), err
-	case failed.Current == nil:
-		return fmt.Sprintf("failed=%d", failed.Check), nil
+	if verb == "try_apply" && errors.Is(err, ferrite.ErrCheckFailed) && errors.As(err, &failed) {
+		return failedText(failed), nil
 	}
-	return fmt.Sprintf("failed=%d entries=%s", failed.Check, entryText(*failed.Current)), nil
+	counters := joined(applied.Counters, func(counter int64) string { return fmt.Sprint(counter) })
+	return fmt.Sprintf("number=%d counters=%s", applied.CommitTS, counters), err
+}
+
+func failedText(failed *ferrite.Error) string {
+	if failed.Current == nil {
+		return fmt.Sprintf("failed=%d", failed.Check)
+	}
+	return fmt.Sprintf("failed=%d entries=%s", failed.Check, entryText(*failed.Current))
 }
 
 func lock(ctx context.Context, db client, f fields) (string, error) {
@@ -244,7 +244,7 @@ func lock(ctx context.Context, db client, f fields) (string, error) {
 func watch(ctx context.Context, db client, f fields) (string, error) {
 	options := f.options()
 	watch, err := db.Watch(ctx, f.keys(), ferrite.WatchOptions{
-		After:     options.number("after"),
+		After:     must(ferrite.ParseCheckpoint(cmp.Or(options["after"], "0"))),
 		Snapshot:  options.flag("snapshot"),
 		OldValues: options.flag("old-values"),
 		Progress:  options.duration("progress-interval"),
@@ -256,7 +256,7 @@ func watch(ctx context.Context, db client, f fields) (string, error) {
 		replaced.Close()
 	}
 	handles.Store(f["as"], watch)
-	return numberText(watch.Checkpoint(), nil)
+	return checkpointText(watch.Checkpoint()), nil
 }
 
 func check(text string) ferrite.Check {
@@ -279,7 +279,7 @@ func check(text string) ferrite.Check {
 
 func mutation(text string) ferrite.Mutation {
 	parts := strings.Split(text, ":")
-	options := expiry(integer(parts[4]), integer(parts[5]), parts[6] == "1")
+	options := expiry(integer(parts[4]), integer(parts[5]))
 	switch key, value, operand := unhex(parts[1]), unhex(parts[2]), integer(parts[3]); parts[0] {
 	case "put":
 		return ferrite.Put(key, value, options...)
@@ -297,19 +297,21 @@ func mutation(text string) ferrite.Mutation {
 }
 
 func (f fields) expiry() []ferrite.Expiry {
-	return expiry(int64(f.number("ttl_ms")), int64(f.number("expires_at")), f.flag("exact"))
+	return expiry(int64(f.number("ttl_ms")), int64(f.number("expires_at")))
 }
 
-func expiry(ttlMs, expiresAt int64, isInMs bool) []ferrite.Expiry {
+func expiry(ttlMs, expiresAt int64) []ferrite.Expiry {
 	switch {
 	case ttlMs != 0:
 		return []ferrite.Expiry{ferrite.TTL(time.Duration(ttlMs) * time.Millisecond)}
 	case expiresAt == 0:
 		return nil
-	case isInMs:
-		return []ferrite.Expiry{ferrite.ExpiresAt(time.UnixMilli(expiresAt))}
 	}
-	return []ferrite.Expiry{ferrite.ExpiresAt(time.Unix(expiresAt, 0))}
+	return []ferrite.Expiry{ferrite.ExpiresAt(time.UnixMilli(expiresAt))}
+}
+
+func checkpointText(checkpoint ferrite.Checkpoint) string {
+	return fmt.Sprintf("number=%d checkpoint=%s", checkpoint.TS, checkpoint)
 }
 
 func numberText(number any, err error) (string, error) {
@@ -329,7 +331,7 @@ func entriesText(entries []ferrite.Entry, err error) (string, error) {
 }
 
 func entryText(entry ferrite.Entry) string {
-	return fmt.Sprintf("%x:%x:%d:%d", entry.Key, entry.Value, entry.CommitTS, (expiryMs(entry)+999)/1000)
+	return fmt.Sprintf("%x:%x:%d:%d", entry.Key, entry.Value, entry.CommitTS, expiryMs(entry))
 }
 
 func batchText(batch ferrite.ChangeBatch, err error) (string, error) {
@@ -338,11 +340,9 @@ func batchText(batch ferrite.ChangeBatch, err error) (string, error) {
 		if c.OldValue != nil {
 			old = fmt.Sprintf("%x", c.OldValue)
 		}
-		// The protocol's commit timestamp of an initial value is that of the snapshot.
-		times := fmt.Sprintf("%d:%d:%d:%d", max(c.CommitTS, c.StartTS), c.StartTS, (ms+999)/1000, ms)
-		return fmt.Sprintf("%s:%x:%x:%x:%s:%s:%d:%d", c.Kind, c.Key, c.EndKey, c.Value, old, times, bit(c.Expired), c.CommitTS)
+		return fmt.Sprintf("%s:%x:%x:%x:%s:%d:%d:%d:%d", c.Kind, c.Key, c.EndKey, c.Value, old, c.CommitTS, c.StartTS, ms, bit(c.Expired))
 	})
-	return fmt.Sprintf("number=%d snapshot=%t changes=%s", batch.Checkpoint, batch.Snapshot, changes), err
+	return fmt.Sprintf("%s snapshot=%t changes=%s", checkpointText(batch.Checkpoint), batch.Snapshot, changes), err
 }
 
 func expiryMs(entry ferrite.Entry) int64 {

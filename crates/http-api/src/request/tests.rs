@@ -3,6 +3,7 @@
 use serde_json::Value;
 
 use super::*;
+use crate::json::ITEMS_MAX;
 
 const COMMIT: &str = r#"{
     "ts": "7", "reads": [{"key": "a"}, {"prefix": "p/"}, {"start": "s"}],
@@ -35,8 +36,14 @@ fn a_commit_keeps_every_field() {
     let reads = vec![("a".."a\0").into(), ("p/".."p0").into(), ("s"..).into()];
     assert_eq!(write.reads, Some((Ts(7), reads)));
     assert_eq!(write.checks, [Check::absent(vec![0, 255]), Check::at_least("n", i64::MIN)]);
-    let put = Mutation::put("é\0", "").with_ttl_ms(1000).keep_ttl();
-    assert_eq!(write.mutations, [put, Mutation::min("n", -EXACT_MAX).until_ms(5)]);
+    let put = Mutation::put("é\0", "").with_ttl(Duration::from_secs(1)).keep_ttl();
+    assert_eq!(
+        write.mutations,
+        [
+            put,
+            Mutation::min("n", -EXACT_MAX).with_ttl(UNIX_EPOCH + Duration::from_millis(5))
+        ]
+    );
 }
 
 #[test]
@@ -63,6 +70,8 @@ fn an_invalid_request_names_its_field() {
         ("scan", r#"{"prefix": "a", "end": "b"}"#, "end"),
         ("scan", r#"{"limit": 1.5}"#, "limit"),
         ("apply", r#"{"reads": []}"#, "reads"),
+        ("hold", r#"{"keys": []}"#, "keys"),
+        ("watch", r#"{"after": "7@"}"#, "after"),
         ("apply", r#"{"checks": [{"key": "a"}]}"#, "checks[0]"),
         ("apply", r#"{"mutations": [{}, {"op": put}]}"#, "mutations[1].op"),
         ("commit", &COMMIT.replace("0991", "0993"), "mutations[1].amount"),
@@ -85,8 +94,8 @@ fn an_invalid_request_names_its_field() {
 fn an_oversized_request_names_its_field() {
     let list = |item: &str, count| format!("[{}]", vec![item; count].join(","));
     for (keys, field) in [
-        (list("0", ITEMS_MAX + 1), "keys"),
-        (list(&list("0", ITEMS_MAX), 21), "keys[19][9978]"),
+        (list(r#""a key""#, ITEMS_MAX + 1), "keys"),
+        (list("0", 600_000), "keys[399999]"),
         (format!(r#"["a", "{}"]"#, "k".repeat(KEY_BYTES_MAX + 1)), "keys[1]"),
     ] {
         let failure = parse_as("batch-get", format!(r#"{{"keys": {keys}}}"#).as_bytes()).expect_err(field);
