@@ -2,10 +2,9 @@
 
 /// <reference types="node" />
 
-import type { Key, WriteOptions } from './lib/database.js'
+import type { Entry, Key, Watch, WriteOptions } from './lib/database.js'
 
 export * from './lib/database.js'
-export type { Held, Reader }
 
 /** Keys and values are bytes; a string is encoded as UTF-8. */
 export type Bytes = Uint8Array | string
@@ -38,12 +37,12 @@ export class ConflictError extends FerriteError {
   readonly reason: 'conflict'
 }
 
-/** A check of `applyOrThrow` failed, and no mutation is ever applied. Its kind is `check_failed`. */
+/** A check of `apply` failed, and no mutation is ever applied. Its kind is `check_failed`. */
 export class CheckFailedError extends FerriteError {
   /** The index of the first check that failed. */
   readonly failedCheck: number
   /** The entry of that check's key, if it exists. */
-  readonly current?: Entry
+  readonly current?: Entry<string | Buffer>
 }
 
 export interface CallOptions {
@@ -61,6 +60,8 @@ export interface ClientOptions extends CallOptions {
   keyspace?: string
   /** A keyspace of API V2 by its id. */
   keyspaceId?: number
+  /** False gives transactions snapshot isolation by default, which is all that TiKV has. */
+  serializable?: boolean
   batchCommands?: boolean
   connections?: number
   retryUndetermined?: boolean
@@ -73,7 +74,6 @@ export interface ClientOptions extends CallOptions {
   key?: string
 }
 
-/** Give either `prefix`, or `start` and `end`. */
 export interface ScanOptions extends CallOptions {
   prefix?: Bytes
   /** The first key. */
@@ -95,7 +95,7 @@ export interface PutOptions extends CallOptions {
 export interface TransactionOptions extends CallOptions {
   /** Locks keys when they are written or read for update; use `getForUpdate` to read keys that you will write. */
   pessimistic?: boolean
-  /** Commits only if all that the transaction has read is unchanged, including scans and absent keys. */
+  /** Commits only if all that the transaction has read is unchanged, including scans and absent keys. This is the default. */
   serializable?: boolean
   /** The lock wait timeout in milliseconds; 0 fails immediately. The default is to wait until the deadline. */
   lockWait?: number
@@ -116,20 +116,6 @@ export interface RunOptions extends TransactionOptions {
   lockAfter?: number
 }
 
-/** When a transactional value expires. Give at most one; by default, the value is permanent. */
-export interface Expiry {
-  /** Milliseconds from the commit. The expiry is rounded up to a whole second. */
-  ttl?: number
-  /** Whole seconds since the Unix epoch. */
-  expiresAt?: number
-  /** Like `ttl`, without rounding. */
-  ttlMs?: number
-  /** Milliseconds since the Unix epoch. */
-  expiresAtMs?: number
-  /** An existing key keeps its expiry. In `Mutation.put`, another option can set the expiry of a new key. */
-  keepTtl?: boolean
-}
-
 export interface LockOptions extends CallOptions {
   /** The milliseconds by which the lock outlives a dead holder, from 100 to a day; 10000 if not given. */
   ttl?: number
@@ -147,7 +133,7 @@ export interface SnapshotOptions extends CallOptions {
   readFrom?: 'leader' | 'replica' | 'stale'
 }
 
-/** Give at most one of `key`, `prefix`, and `start` with `end`. Aborting `signal` also ends a loop over the watch. */
+/** Give either `key`, or any of `prefix`, `start` and `end`. Aborting `signal` also ends a loop over the watch. */
 export interface WatchOptions extends CallOptions {
   key?: Bytes
   prefix?: Bytes
@@ -155,8 +141,8 @@ export interface WatchOptions extends CallOptions {
   start?: Bytes
   /** The first key after the range; no bound if not given. */
   end?: Bytes
-  /** Delivers the changes after this checkpoint. The default is now. */
-  after?: bigint
+  /** Delivers the changes after this checkpoint or timestamp. The default is now. */
+  after?: string | bigint
   /** First delivers the values at the start, as puts. */
   snapshot?: boolean
   /** Fills in `oldValue` for transactional keys. */
@@ -169,52 +155,10 @@ export interface WatchOptions extends CallOptions {
   splitTransactions?: boolean
   /** Continues if a range deletion has erased changes that the watch had not received, instead of failing. */
   skipErased?: boolean
+  /** Watches a TiKV cluster, whose feed can omit changes. */
+  acceptOmissions?: boolean
   /** Identifies the watch on the dashboard. */
   name?: string
-}
-
-export interface Change {
-  /** `delete_range` deleted all keys from `key` up to `endKey`. `ingest` wrote that range in bulk: read it again. */
-  kind: 'put' | 'delete' | 'delete_range' | 'ingest'
-  key: Buffer
-  /** The first key after the range. Empty for no bound, and for a single key. */
-  endKey: Buffer
-  /** The new value of a put. */
-  value: Buffer
-  /** The previous value, if the watch has `oldValues` and the key existed. */
-  oldValue?: Buffer
-  commitTs: bigint
-  /** Identifies the transaction. */
-  startTs: bigint
-  /** Whether this is the delete of a key that had expired. */
-  isExpiry?: boolean
-  /** When the value was committed, for `Check.commitTs`. It differs from `commitTs` only in initial values. */
-  valueTs?: bigint
-  /** When the value expires, in seconds since the Unix epoch, rounded up. */
-  expiresAt?: number
-  /** The same in milliseconds. */
-  expiresAtMs?: number
-}
-
-/** Whole transactions in commit order. A batch without changes reports progress. */
-export interface ChangeBatch {
-  changes: Change[]
-  /** Every change up to this timestamp has been delivered. Pass it as `after` to resume. */
-  checkpoint: bigint
-  /** Whether these are initial values. The checkpoint is 0 in all such batches but the last. */
-  snapshot: boolean
-}
-
-/** A transactional key with its value, commit timestamp and expiry. */
-export interface Entry {
-  key: Buffer
-  value: Buffer
-  /** When the value was committed, or 0 for a transaction's own write. */
-  commitTs: bigint
-  /** When the value expires, in seconds since the Unix epoch, rounded up. */
-  expiresAt?: number
-  /** The same in milliseconds. */
-  expiresAtMs?: number
 }
 
 /** A condition on one key, for `apply`. It sees the state before the mutations. An expired key is absent. */
@@ -239,14 +183,14 @@ export class Check {
 export class Mutation {
   private constructor()
   private readonly mutation: unknown
-  static put(key: Key, value: Bytes, expiry?: Expiry | Omit<WriteOptions, 'signal'>): Mutation
+  static put(key: Key, value: Bytes, expiry?: Omit<WriteOptions, 'signal'>): Mutation
   static delete(key: Key): Mutation
   /** Adds `amount`, which may be negative, to a counter. */
-  static add(key: Key, amount: number | bigint, expiry?: Expiry | Omit<WriteOptions, 'signal'>): Mutation
+  static add(key: Key, amount: number | bigint, expiry?: Omit<WriteOptions, 'signal'>): Mutation
   /** Lowers a counter to `limit` if it is greater. */
-  static min(key: Key, limit: number | bigint, expiry?: Expiry | Omit<WriteOptions, 'signal'>): Mutation
+  static min(key: Key, limit: number | bigint, expiry?: Omit<WriteOptions, 'signal'>): Mutation
   /** Raises a counter to `limit` if it is less. */
-  static max(key: Key, limit: number | bigint, expiry?: Expiry | Omit<WriteOptions, 'signal'>): Mutation
+  static max(key: Key, limit: number | bigint, expiry?: Omit<WriteOptions, 'signal'>): Mutation
 }
 
 /** All checks held, and all mutations are committed. */
@@ -256,17 +200,6 @@ export interface Committed {
   /** The new value for each add, min and max, in order. */
   counters: bigint[]
 }
-
-/** A check failed, and no mutation is ever applied. */
-export interface CheckFailed {
-  committed: false
-  /** The index of the first check that failed. */
-  failedCheck: number
-  /** The entry of that check's key, if it exists. */
-  current?: Entry
-}
-
-export type Applied = Committed | CheckFailed
 
 /** With `too_old`, the outcome stays unknown, because GC or a break in history may have removed its record. */
 export type Outcome = { state: 'committed'; commitTs: bigint } | { state: 'rolled_back' | 'too_old' }
@@ -281,33 +214,6 @@ export interface Checksum {
   crc64Xor: bigint
   pairs: number
   bytes: number
-}
-
-declare class Held {
-  /** Releases the handle, and ends the watches of a client. Later calls fail with the kind `closed`. */
-  close(): void
-}
-
-declare class Reader extends Held {
-  /** Value of a key, undefined if there is none. */
-  get(key: Bytes, options?: CallOptions): Promise<Buffer | undefined>
-  /** Returns the pairs of those keys that exist, in key order. */
-  batchGet(keys: Iterable<Bytes>, options?: CallOptions): Promise<Pair[]>
-  /** Pairs of a range, page by page: `for await (const [key, value] of client.scan())`. Leaving the loop ends the scan, and an error does not. */
-  scan(options?: ScanOptions): AsyncGenerator<Pair, void, void>
-}
-
-/**
- * The changes of a range, without gaps or duplicates: `for await (const batch of watch)`. Leaving the loop closes the watch, and
- * closing the watch ends the loop.
- */
-export class Watch extends Held implements AsyncIterable<ChangeBatch> {
-  private constructor()
-  /** The checkpoint of the last batch. Before the first, it is the start timestamp, or 0 if a snapshot comes first. */
-  readonly checkpoint: bigint
-  /** Waits for the next batch, without a deadline. Read one at a time. An aborted read loses nothing, and any other error is final. */
-  next(options?: CallOptions): Promise<ChangeBatch>
-  [Symbol.asyncIterator](): AsyncGenerator<ChangeBatch, void, void>
 }
 
 /**
@@ -330,9 +236,17 @@ export class Lease {
   release(): Promise<boolean>
 }
 
-/** A raw (non-transactional) client. */
-export class RawClient extends Reader {
+/** A client for raw keys, which have no transactions. */
+export class RawClient {
   private constructor()
+  /** Ends the client's watches. Later calls fail with the kind `closed`. */
+  close(): void
+  /** Returns the value of a key, or undefined if there is none. */
+  get(key: Bytes, options?: CallOptions): Promise<Buffer | undefined>
+  /** Returns the pairs of those keys that exist, in key order. */
+  batchGet(keys: Iterable<Bytes>, options?: CallOptions): Promise<Pair[]>
+  /** Yields the pairs of a range. It is not a snapshot. After an error, the next read resumes at the same position. */
+  scan(options?: ScanOptions): AsyncGenerator<Pair, void, void>
   /** Connects through any of the placement driver's endpoints. */
   static connect(endpoints: string | Iterable<string>, options?: ClientOptions): Promise<RawClient>
   /** Returns a handle to the same client with a different deadline per call. */
@@ -363,111 +277,6 @@ export class RawClient extends Reader {
   /** The checksum of the pairs in a range. */
   checksum(start?: Bytes, end?: Bytes, options?: CallOptions): Promise<Checksum>
 }
-
-/** A read-only view of the data committed at or before a timestamp. */
-export class Snapshot extends Reader {
-  private constructor()
-  /** Like `get`, with the commit timestamp and the expiry. */
-  getEntry(key: Bytes, options?: CallOptions): Promise<Entry | undefined>
-  /** Like `batchGet`, with commit timestamps and expiries. */
-  batchGetEntries(keys: Iterable<Bytes>, options?: CallOptions): Promise<Entry[]>
-  /** Like `scan`, with commit timestamps and expiries. */
-  scanEntries(options?: ScanOptions): AsyncGenerator<Entry, void, void>
-}
-
-/** A transaction. Closing an unfinished transaction rolls it back. */
-export class Transaction extends Reader {
-  private constructor()
-  /** Returns the start timestamp. Gets it from PD if nothing was read or locked yet. */
-  startTs(options?: CallOptions): Promise<bigint>
-  /**
-   * Value of a key, undefined if there is none. In a pessimistic transaction, use `getForUpdate` to read keys that you will
-   * write. Until the key is locked, this returns its value at the start timestamp, and a newer value causes no conflict.
-   */
-  get(key: Bytes, options?: CallOptions): Promise<Buffer | undefined>
-  /** Like `get`, with the commit timestamp and the expiry. An own write has an expiry only if it was given as `expiresAt`. */
-  getEntry(key: Bytes, options?: CallOptions): Promise<Entry | undefined>
-  /** Locks a key and reads it. A pessimistic transaction reads the latest value. */
-  getForUpdate(key: Bytes, options?: CallOptions): Promise<Buffer | undefined>
-  batchGetForUpdate(keys: Iterable<Bytes>, options?: CallOptions): Promise<Pair[]>
-  put(key: Bytes, value: Bytes, options?: CallOptions & Expiry): Promise<void>
-  batchPut(pairs: Iterable<[Bytes, Bytes]>, options?: CallOptions): Promise<void>
-  /** Sets a key that must not exist. Otherwise this call or the commit fails with the kind `exists`. */
-  insert(key: Bytes, value: Bytes, options?: CallOptions): Promise<void>
-  delete(key: Bytes, options?: CallOptions): Promise<void>
-  /**
-   * Deletes the keys that the transaction sees from `start` inclusive to `end` exclusive (empty: no bound), and returns their
-   * number. The client holds them all in memory.
-   */
-  deleteRange(start: Bytes, end: Bytes, options?: CallOptions): Promise<bigint>
-  /** Locks keys against writes by other transactions, without changing them. */
-  lockKeys(keys: Iterable<Bytes>, options?: CallOptions): Promise<void>
-  /** Lets the transaction commit only while the lease is held. Otherwise the commit fails with the kind `lease_lost`. */
-  guard(lease: Lease, options?: CallOptions): Promise<void>
-  /** Creates a savepoint. */
-  savepoint(options?: CallOptions): Promise<bigint>
-  /** Undoes the writes since a savepoint, including those that failed. Locks are kept. */
-  rollbackTo(savepoint: bigint, options?: CallOptions): Promise<void>
-  /**
-   * Commits and returns the commit timestamp, or undefined if there were no writes. A started commit continues if the call is
-   * cancelled. It fails if a write or lock was aborted or timed out, or if its rejection has not reached a handler. It also
-   * fails if a function that was not awaited still uses the transaction.
-   */
-  commit(options?: CallOptions): Promise<bigint | undefined>
-  rollback(options?: CallOptions): Promise<void>
-}
-
-/** A client for transactions. */
-export class TxnClient extends Held {
-  private constructor()
-  static connect(endpoints: string | Iterable<string>, options?: ClientOptions): Promise<TxnClient>
-  /** Returns a handle to the same client with a different deadline per call, also in its transactions. */
-  withDeadline(milliseconds: number): Promise<TxnClient>
-  /** Returns the client's metrics in the Prometheus text format. */
-  metrics(): Promise<string>
-  begin(options?: TransactionOptions): Promise<Transaction>
-  /**
-   * Calls `work` in a transaction, commits it, and returns the function's result. After a conflict or a temporary failure, it
-   * calls the function again in a new transaction, until the deadline. At most one of them commits, so the function should have
-   * no effects outside the cluster. It must not commit or roll back.
-   *
-   * An error of the function rolls the transaction back. It is rethrown, unless one of the transaction's calls had a retryable
-   * error and there is time for another attempt. The outcome is unknown only if the signal is aborted during the commit, or after
-   * the kind `undetermined`, which has a `token`.
-   */
-  run<T>(work: (txn: Transaction) => T | Promise<T>, options?: RunOptions): Promise<T>
-  /**
-   * Commits all mutations if all checks hold, atomically and at most once. A key can have only one mutation. A counter that
-   * overflows or is not a number fails the batch with the kind `refused`. The result is truthy even if a check has failed, so
-   * test its `committed`, or use `applyOrThrow`.
-   */
-  apply(checks: Iterable<Check>, mutations: Iterable<Mutation>, options?: CallOptions): Promise<Applied>
-  /** Like `apply`, but a failed check rejects with a `CheckFailedError`. */
-  applyOrThrow(checks: Iterable<Check>, mutations: Iterable<Mutation>, options?: CallOptions): Promise<Committed>
-  /** Waits until the lock at `key` is free, and acquires it. Limit the wait with `wait` or `signal`, and not with a race. */
-  lock(key: Bytes, options?: LockOptions): Promise<Lease>
-  /** Holds the lock while `work` runs. If `work` succeeds but the lease was lost, it fails with the kind `lease_lost`. */
-  withLock<T>(key: Bytes, work: (lease: Lease) => T | Promise<T>, options?: LockOptions): Promise<T>
-  /** Returns the `value` of a lock's holder, or undefined if the lock is free. */
-  holder(key: Bytes, options?: CallOptions): Promise<Buffer | undefined>
-  /** Settles the commit of an error's `token`. It rolls the transaction back unless it is already committed. */
-  outcome(token: string, options?: CallOptions): Promise<Outcome>
-  /** Runs `work` in one transaction, without retries. It commits when `work` is done, and rolls back if it throws. */
-  transaction<T>(work: (txn: Transaction) => Promise<T>, options?: TransactionOptions): Promise<T>
-  /** Gets a timestamp from PD that is greater than all earlier ones. */
-  timestamp(options?: CallOptions): Promise<bigint>
-  /** Creates a snapshot at `ts`, a timestamp from `timestamp`. By default, the first read gets the timestamp. */
-  snapshot(ts?: bigint, options?: SnapshotOptions): Promise<Snapshot>
-  /** Watches keys for changes. */
-  watch(options?: WatchOptions): Promise<Watch>
-  /** Resolves old locks and advances the GC safe point. Returns the resulting safe point. */
-  gc(safePoint: bigint, options?: CallOptions): Promise<bigint>
-  /** Resolves the range's locks of transactions that started at or before `ts`. Returns the number of locks. */
-  resolveLocks(start: Bytes, end: Bytes, ts: bigint, options?: CallOptions): Promise<bigint>
-}
-
-/** For `snapshot`: reads the latest version of each key, which is not consistent across keys. */
-export const LATEST: bigint
 
 /** Tuples as keys, in FoundationDB's encoding. Packed tuples sort by their elements, so `['user', 9]` precedes `['user', 10]`. */
 export namespace tuple {

@@ -54,7 +54,7 @@ static ferrite_tuple *pack(const char *kind, const char *show, const char *custo
 static bool put_if(const ferrite_txns *db, ferrite_check_kind kind, const ferrite_tuple *key, const char *value) {
     ferrite_check check = {.kind = kind, .key = ferrite_tuple_key(key)};
     ferrite_mutation put = {.kind = FERRITE_MUTATION_KIND_PUT, .key = check.key, .value = text(value)};
-    must(CALL(ferrite_txns_apply, db, &check, 1, &put, 1));
+    must(CALL(ferrite_txns_try_apply, db, &check, 1, &put, 1));
     return !ferrite_result_failed_check(result, NULL);
 }
 

@@ -10,7 +10,7 @@ using std::string;
 
 static string create(const database& db, const string& show, const string& seats) {
     auto key = pack("show", show);
-    return db.apply({check::absent(key)}, {mutation::put(key, seats)}).get().value().committed ? "created" : "exists";
+    return db.try_apply({check::absent(key)}, {mutation::put(key, seats)}).get().value().committed ? "created" : "exists";
 }
 
 // The transaction is serializable, so it commits only if no seat was taken since it counted them.
@@ -38,7 +38,7 @@ static string hold(ferrite::txn& txn, const string& show, const string& customer
 // A put without a TTL makes the seat permanent.
 static string confirm(const database& db, const string& show, const string& customer) {
     auto key = pack("seat", show, customer);
-    return db.apply({check::exists(key)}, {mutation::put(key, "booked")}).get().value().committed ? "booked" : "no hold";
+    return db.try_apply({check::exists(key)}, {mutation::put(key, "booked")}).get().value().committed ? "booked" : "no hold";
 }
 
 static string list(const database& db, const string& show) {

@@ -14,7 +14,7 @@ import java.util.stream.Collectors;
 public record Booking(Database db) {
     String create(String show, int seats) throws FerriteException {
         var key = List.of("show", show);
-        var applied = db.apply(List.of(Check.absent(key)), List.of(Mutation.put(key, Integer.toString(seats))));
+        var applied = db.tryApply(List.of(Check.absent(key)), List.of(Mutation.put(key, Integer.toString(seats))));
         return applied.isCommitted() ? "created" : "exists";
     }
 
@@ -41,7 +41,7 @@ public record Booking(Database db) {
     String confirm(String show, String customer) throws FerriteException {
         var seat = List.of("seat", show, customer);
         // An expired hold is absent, and a put without a TTL is permanent.
-        var applied = db.apply(List.of(Check.exists(seat)), List.of(Mutation.put(seat, "booked")));
+        var applied = db.tryApply(List.of(Check.exists(seat)), List.of(Mutation.put(seat, "booked")));
         return applied.isCommitted() ? "booked" : "no hold";
     }
 

@@ -6,7 +6,7 @@ const { open, Check, Mutation } = require('ferrite-client')
 
 async function create(db, show, seats) {
   const key = ['show', show]
-  const { committed } = await db.apply([Check.absent(key)], [Mutation.put(key, String(seats))])
+  const { committed } = await db.tryApply([Check.absent(key)], [Mutation.put(key, String(seats))])
   return committed ? 'created' : 'exists'
 }
 
@@ -26,7 +26,7 @@ function hold(db, show, customer, seconds) {
 async function confirm(db, show, customer) {
   const seat = ['seat', show, customer]
   // An expired hold is absent, and a put without a TTL is permanent.
-  const { committed } = await db.apply([Check.exists(seat)], [Mutation.put(seat, 'booked')])
+  const { committed } = await db.tryApply([Check.exists(seat)], [Mutation.put(seat, 'booked')])
   return committed ? 'booked' : 'no hold'
 }
 

@@ -9,7 +9,7 @@ from ferrite_client.database import Database, Transaction
 
 def create(db: Database[str], show: str, seats: int) -> str:
     key = ("show", show)
-    return "created" if db.apply([Check.absent(key)], [Mutation.put(key, str(seats))]) else "exists"
+    return "created" if db.try_apply([Check.absent(key)], [Mutation.put(key, str(seats))]) else "exists"
 
 
 def hold(db: Database[str], show: str, customer: str, seconds: int) -> str:
@@ -34,7 +34,7 @@ def hold(db: Database[str], show: str, customer: str, seconds: int) -> str:
 def confirm(db: Database[str], show: str, customer: str) -> str:
     """Makes a hold permanent, because a put without a TTL removes the expiry."""
     key = ("seat", show, customer)
-    return "booked" if db.apply([Check.exists(key)], [Mutation.put(key, "booked")]) else "no hold"
+    return "booked" if db.try_apply([Check.exists(key)], [Mutation.put(key, "booked")]) else "no hold"
 
 
 def list_seats(db: Database[str], show: str) -> str:

@@ -10,7 +10,7 @@ from ferrite_client.aio import Database, Transaction
 
 async def create(db: Database[str], show: str, seats: int) -> str:
     key = ("show", show)
-    return "created" if await db.apply([Check.absent(key)], [Mutation.put(key, str(seats))]) else "exists"
+    return "created" if await db.try_apply([Check.absent(key)], [Mutation.put(key, str(seats))]) else "exists"
 
 
 async def hold(db: Database[str], show: str, customer: str, seconds: int) -> str:
@@ -35,7 +35,7 @@ async def hold(db: Database[str], show: str, customer: str, seconds: int) -> str
 async def confirm(db: Database[str], show: str, customer: str) -> str:
     """Makes a hold permanent, because a put without a TTL removes the expiry."""
     key = ("seat", show, customer)
-    return "booked" if await db.apply([Check.exists(key)], [Mutation.put(key, "booked")]) else "no hold"
+    return "booked" if await db.try_apply([Check.exists(key)], [Mutation.put(key, "booked")]) else "no hold"
 
 
 async def list_seats(db: Database[str], show: str) -> str:

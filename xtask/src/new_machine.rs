@@ -184,7 +184,7 @@ mod tests {
         let script = first_steps("cargo run --").unwrap();
         assert!(script.starts_with(RUN_COMMAND), "{script}");
         assert!(
-            script.ends_with("ctl get --txn greeting)\ntest \"$output\" = 'hello'\n"),
+            script.ends_with("ctl get greeting)\ntest \"$output\" = 'hello'\n"),
             "{script}"
         );
     }

@@ -38,6 +38,10 @@ static enum outcome do_task(const ferrite_txn *txn, ferrite_bytes task, long inp
 
 /* Runs the first task that no other worker has locked. */
 static enum outcome take_one(const ferrite_txn *txn, const ferrite_pair *pairs, size_t count, long worker) {
+    uint64_t savepoint = 0;
+    ferrite_result *saved = must(CALL(ferrite_txn_savepoint, txn));
+    ferrite_result_number(saved, &savepoint);
+    ferrite_result_free(saved);
     for (size_t at = 0; at < count; at++) {
         ferrite_result *result = CALL(ferrite_txn_get_for_update, txn, pairs[at].key);
         ferrite_class class = ferrite_result_class(result);
@@ -45,7 +49,8 @@ static enum outcome take_one(const ferrite_txn *txn, const ferrite_pair *pairs, 
         bool is_there = ferrite_result_value(result, &task);
         long input = is_there ? number(task) : 0;
         bool is_taken = class == FERRITE_CLASS_LOCKED;
-        bool is_read = is_taken || is_done(result);
+        /* A failed lock would fail the commit. */
+        bool is_read = is_taken ? done(CALL(ferrite_txn_rollback_to, txn, savepoint)) : is_done(result);
         ferrite_result_free(result);
         if (!is_read) {
             return AGAIN;
@@ -62,7 +67,7 @@ static enum outcome take_one(const ferrite_txn *txn, const ferrite_pair *pairs, 
 static bool try_to_work(void *user, const ferrite_txn *txn) {
     struct worker *worker = user;
     ferrite_range look = range(todo, after_todo);
-    look.limit = LOOK_AT;
+    look.limit = &(uint64_t){LOOK_AT};
     ferrite_scan *scan = ferrite_txn_scan(txn, &look);
     ferrite_result *page = CALL(ferrite_scan_next, scan, LOOK_AT);
     size_t count;
@@ -76,7 +81,8 @@ static bool try_to_work(void *user, const ferrite_txn *txn) {
 static void *work(void *user) {
     struct worker *worker = user;
     do {
-        must_do(ferrite_txns_run(txns, "pessimistic,lock-wait=no", try_to_work, worker));
+        /* The lock protects a task. A serializable scan would conflict with every other worker. */
+        must_do(ferrite_txns_run(txns, "pessimistic,lock-wait=no,serializable=false", try_to_work, worker));
         worker->done += worker->outcome == TOOK_ONE;
     } while (worker->outcome != NONE_LEFT);
     return NULL;

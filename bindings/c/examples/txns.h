@@ -5,7 +5,7 @@
 #include "example.h"
 
 static inline ferrite_txns *connect_txns(void) {
-    ferrite_result *result = must(CALL(ferrite_txns_connect, pd, client_options()));
+    ferrite_result *result = must(CALL(ferrite_open, pd, client_options()));
     ferrite_txns *txns = ferrite_result_take_txns(result);
     ferrite_result_free(result);
     return txns;

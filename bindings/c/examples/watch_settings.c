@@ -38,11 +38,11 @@ int main(int count, char *arguments[]) {
     ferrite_result_free(result);
 
     uint64_t commit_ts = change_settings(txns);
-    /* A service would store the checkpoint, and resume with the option `after`. */
-    for (uint64_t checkpoint = 0; checkpoint < commit_ts;) {
+    /* A service would store ferrite_result_checkpoint(), and resume with the option `after`. */
+    for (uint64_t reached = 0; reached < commit_ts;) {
         result = must(CALL(ferrite_watch_next, watch));
         print_changes(result);
-        ferrite_result_number(result, &checkpoint);
+        ferrite_result_number(result, &reached);
         ferrite_result_free(result);
     }
     ferrite_watch_free(watch);

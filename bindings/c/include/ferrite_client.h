@@ -22,9 +22,9 @@
 #include <stddef.h>
 #include <stdint.h>
 
-// Combine this with a mutation's kind by `|`. The expiry from `ttl_ms` is then not rounded up to a whole second, and `expires_at`
-// is in milliseconds.
-#define FERRITE_MUTATION_EXACT 256
+/* A program that was compiled against an incompatible header must not connect, because its structures differ. */
+#define ferrite_open ferrite_open_10
+#define ferrite_raw_connect ferrite_raw_connect_10
 
 // The kind of an error, or `FERRITE_CLASS_OK` for success.
 typedef enum ferrite_class {
@@ -33,7 +33,7 @@ typedef enum ferrite_class {
   FERRITE_CLASS_RETRYABLE = 1,
   // The deadline expired. The call had no effect, or is safe to repeat.
   FERRITE_CLASS_DEADLINE = 2,
-  // Write conflict: another transaction wrote one of this transaction's keys.
+  // The transaction lost a race against another one.
   FERRITE_CLASS_CONFLICT = 3,
   // Another transaction holds a lock, and the call did not wait for its release.
   FERRITE_CLASS_LOCKED = 4,
@@ -61,6 +61,8 @@ typedef enum ferrite_class {
   FERRITE_CLASS_TOO_OLD = 15,
   // A lease that guards the transaction was not held at its commit.
   FERRITE_CLASS_LEASE_LOST = 16,
+  // A check of a batch failed: `ferrite_result_failed_check`.
+  FERRITE_CLASS_CHECK_FAILED = 17,
 } ferrite_class;
 
 // The kind of a change.
@@ -181,7 +183,7 @@ typedef struct ferrite_tuple ferrite_tuple;
 // Freeing an unfinished transaction rolls it back.
 typedef struct ferrite_txn ferrite_txn;
 
-// A client for transactions; may be used from any thread.
+// A database; may be used from any thread.
 typedef struct ferrite_txns ferrite_txns;
 
 // A watch of a range; may be used from any thread.
@@ -204,7 +206,7 @@ typedef struct ferrite_check {
 
 // A change of one key.
 typedef struct ferrite_mutation {
-  // A `ferrite_mutation_kind`, and optionally `FERRITE_MUTATION_EXACT`.
+  // A `ferrite_mutation_kind`.
   uint32_t kind;
   struct ferrite_bytes key;
   // The value of a put.
@@ -212,8 +214,8 @@ typedef struct ferrite_mutation {
   int64_t operand;
   // The time to live; 0 for none. A counter takes it only when it is created.
   uint64_t ttl_ms;
-  // Instead of `ttl_ms`, the expiry in seconds since the Unix epoch; 0 for none.
-  uint64_t expires_at;
+  // Instead of `ttl_ms`, the expiry in milliseconds since the Unix epoch; 0 for none.
+  uint64_t expires_at_ms;
 } ferrite_mutation;
 
 // The completion callback. It runs once, on a library thread, and must not block. It owns `result` and must pass it to
@@ -226,8 +228,8 @@ typedef struct ferrite_range {
   struct ferrite_bytes start;
   // The first key after the range; empty for no bound.
   struct ferrite_bytes end;
-  // The maximum number of pairs; 0 for all.
-  uint64_t limit;
+  // The maximum number of pairs; NULL for all.
+  const uint64_t *limit;
   // Scans in descending key order.
   bool reverse;
   // Returns keys with empty values.
@@ -246,8 +248,8 @@ typedef struct ferrite_entry {
   struct ferrite_bytes value;
   // When the value was committed; 0 for a transaction's own write.
   uint64_t commit_ts;
-  // When the value expires, in seconds since the Unix epoch; 0 for never.
-  uint64_t expires_at;
+  // When the value expires, in milliseconds since the Unix epoch; 0 for never.
+  uint64_t expires_at_ms;
 } ferrite_entry;
 
 // One change of a watched key or range.
@@ -262,11 +264,14 @@ typedef struct ferrite_change {
   // True if the watch has the option `old-values` and the key had a value, which is then in `old_value`.
   bool has_old_value;
   struct ferrite_bytes old_value;
+  // When the change was committed; in a snapshot, when the value was.
   uint64_t commit_ts;
   // Identifies the transaction.
   uint64_t start_ts;
-  // When the value expires, in seconds since the Unix epoch; 0 for never.
-  uint64_t expires_at;
+  // When the value expires, in milliseconds since the Unix epoch; 0 for never.
+  uint64_t expires_at_ms;
+  // True for the delete of a key that had expired.
+  bool is_expiry;
 } ferrite_change;
 
 // The checksum of the pairs in a range.
@@ -279,7 +284,7 @@ typedef struct ferrite_checksum {
 } ferrite_checksum;
 
 // The function of `ferrite_txns_run`. It returns true to commit, and false after an error or to roll back. It borrows `txn`, and
-// must not commit it, roll it back or free it.
+// must not commit it, roll it back, free it or start another run.
 typedef bool (*ferrite_txn_function)(void *user, const struct ferrite_txn *txn);
 
 // One element of a tuple.
@@ -295,14 +300,14 @@ typedef struct ferrite_element {
 extern "C" {
 #endif // __cplusplus
 
-// Returns the ABI version, which increases with each addition.
+// Returns the ABI version, which increases with each change of the header.
 uint32_t ferrite_abi_version(void);
 
 // Commits all mutations if all checks hold, atomically and at most once. The checks see the state before the mutations. A key
 // can have one mutation.
 //
-// A failed check is not an error: test `ferrite_result_failed_check`. Otherwise `ferrite_result_number` returns the commit
-// timestamp, and `ferrite_result_counters` the new counters. A counter that overflows or is not numeric fails the call with
+// `ferrite_result_number` returns the commit timestamp, and `ferrite_result_counters` the new counters. A failed check is
+// `FERRITE_CLASS_CHECK_FAILED`, or `FERRITE_CLASS_LEASE_LOST` for a guard. A counter that overflows or is not numeric is
 // `FERRITE_CLASS_REFUSED`.
 //
 // # Safety
@@ -315,6 +320,19 @@ void ferrite_txns_apply(const struct ferrite_txns *txns,
                         ferrite_done done,
                         void *user,
                         struct ferrite_call **call);
+
+// Like `ferrite_txns_apply`, but a failed check has `FERRITE_CLASS_OK`: test `ferrite_result_failed_check`.
+//
+// # Safety
+// The rules at the top of this header apply.
+void ferrite_txns_try_apply(const struct ferrite_txns *txns,
+                            const struct ferrite_check *checks,
+                            size_t check_count,
+                            const struct ferrite_mutation *mutations,
+                            size_t mutation_count,
+                            ferrite_done done,
+                            void *user,
+                            struct ferrite_call **call);
 
 // Returns true if a check of a batch failed, and stores its position in `index`. `ferrite_result_entries` then returns what its
 // key held instead, unless it was absent.
@@ -354,21 +372,18 @@ bool ferrite_is_library_thread(void);
 // `call` must be NULL or not freed yet.
 void ferrite_call_free(struct ferrite_call *call);
 
-// Opens a database: `ferrite_result_take_txns`. It takes the arguments of `ferrite_txns_connect`, and its handle has the same
-// functions, with three differences:
-//
-// - Transactions are serializable, unless they have the option `serializable=false`.
-// - A TTL is exact, and is not rounded up to a whole second.
-// - A commit fails if one of the transaction's calls is in flight, or if one of its writes has failed and no savepoint has undone
-//   that write.
+// Opens a database: `ferrite_result_take_txns`. `endpoints` are comma-separated addresses of PD or of entry ports, or the path of
+// a profile. `options` is NULL or a comma-separated list of `name=value`: `deadline` (per call, such as `500ms`; default 5s),
+// `serializable` (default true), `keyspace`, `keyspace-id`, `batch-commands`, `connections`, `answer-bytes-max`; for TLS `ca`,
+// `cert` and `key`, each the path of a PEM file or PEM text.
 //
 // # Safety
 // The rules at the top of this header apply.
-void ferrite_open(const char *endpoints,
-                  const char *options,
-                  ferrite_done done,
-                  void *user,
-                  struct ferrite_call **call);
+void ferrite_open_10(const char *endpoints,
+                     const char *options,
+                     ferrite_done done,
+                     void *user,
+                     struct ferrite_call **call);
 
 // Reads the current value of a key: `ferrite_result_value`.
 //
@@ -437,8 +452,7 @@ void ferrite_txns_delete(const struct ferrite_txns *txns,
 // `txn` must be NULL or not freed yet.
 void ferrite_txn_fail_in_flight(const struct ferrite_txn *txn);
 
-// Like `ferrite_txn_put`, for a value that expires `ttl_ms` after the commit, rounded up to a whole second of the clock.
-// With 0, it never expires.
+// Like `ferrite_txn_put`, for a value that expires `ttl_ms` after the commit. With 0, it never expires.
 //
 // # Safety
 // The rules at the top of this header apply.
@@ -450,31 +464,7 @@ void ferrite_txn_put_with_ttl(const struct ferrite_txn *txn,
                               void *user,
                               struct ferrite_call **call);
 
-// Like `ferrite_txn_put`, for a value that expires at a time in seconds since the Unix epoch. With 0, it never expires.
-//
-// # Safety
-// The rules at the top of this header apply.
-void ferrite_txn_put_until(const struct ferrite_txn *txn,
-                           struct ferrite_bytes key,
-                           struct ferrite_bytes value,
-                           uint64_t expires_at,
-                           ferrite_done done,
-                           void *user,
-                           struct ferrite_call **call);
-
-// Like `ferrite_txn_put_with_ttl`, without rounding.
-//
-// # Safety
-// The rules at the top of this header apply.
-void ferrite_txn_put_with_ttl_ms(const struct ferrite_txn *txn,
-                                 struct ferrite_bytes key,
-                                 struct ferrite_bytes value,
-                                 uint64_t ttl_ms,
-                                 ferrite_done done,
-                                 void *user,
-                                 struct ferrite_call **call);
-
-// Like `ferrite_txn_put_until`, in milliseconds since the Unix epoch.
+// Like `ferrite_txn_put`, for a value that expires at a time in milliseconds since the Unix epoch. With 0, it never expires.
 //
 // # Safety
 // The rules at the top of this header apply.
@@ -634,11 +624,11 @@ void ferrite_raw_close(const struct ferrite_raw *raw);
 //
 // # Safety
 // The rules at the top of this header apply.
-void ferrite_raw_connect(const char *endpoints,
-                         const char *options,
-                         ferrite_done done,
-                         void *user,
-                         struct ferrite_call **call);
+void ferrite_raw_connect_10(const char *endpoints,
+                            const char *options,
+                            ferrite_done done,
+                            void *user,
+                            struct ferrite_call **call);
 
 // Returns a handle to the same client with a different deadline per call. It must be freed separately.
 //
@@ -779,8 +769,7 @@ void ferrite_raw_checksum(const struct ferrite_raw *raw,
 struct ferrite_scan *ferrite_raw_scan(const struct ferrite_raw *raw,
                                       const struct ferrite_range *range);
 
-// Returns `FERRITE_CLASS_OK`, or the kind of the failure. A transaction can commit without a rejected write only if this or
-// another accessor of the error was called first.
+// Returns `FERRITE_CLASS_OK`, or the kind of the failure.
 //
 // # Safety
 // `result` must be NULL or not freed yet.
@@ -856,29 +845,14 @@ const struct ferrite_entry *ferrite_result_entries(const struct ferrite_result *
 const struct ferrite_change *ferrite_result_changes(const struct ferrite_result *result,
                                                     size_t *count);
 
-// Returns the expiry of the entry or change at `index`, in milliseconds since the Unix epoch; 0 for never. That of a failed
-// check's entry is rounded up to a whole second.
+// Returns the checkpoint of a watch's batch or of its start, for the option `after`. It is NULL in all batches of a snapshot but
+// the last.
 //
 // # Safety
 // `result` must be NULL or not freed yet.
-uint64_t ferrite_result_expires_at_ms(const struct ferrite_result *result,
-                                      size_t index);
+const char *ferrite_result_checkpoint(const struct ferrite_result *result);
 
-// Returns true if the change at `index` is the delete of a key that had expired.
-//
-// # Safety
-// `result` must be NULL or not freed yet.
-bool ferrite_result_is_expiry(const struct ferrite_result *result, size_t index);
-
-// Returns when the value of the change at `index` was committed, for a check of that timestamp; 0 if there is no such change. It
-// differs from the change's `commit_ts` only in initial values.
-//
-// # Safety
-// `result` must be NULL or not freed yet.
-uint64_t ferrite_result_value_ts(const struct ferrite_result *result,
-                                 size_t index);
-
-// Returns true if a watch's batch has initial values. The checkpoint is 0 in all such batches but the last.
+// Returns true if a watch's batch has initial values.
 //
 // # Safety
 // `result` must be NULL or not freed yet.
@@ -890,7 +864,7 @@ bool ferrite_result_is_snapshot(const struct ferrite_result *result);
 // `result` must be NULL or not freed yet; `seconds` NULL or writable.
 enum ferrite_ttl_kind ferrite_result_ttl(const struct ferrite_result *result, uint64_t *seconds);
 
-// Gets a timestamp, a checkpoint or a count. Returns false if there is none, as for the commit of a transaction that wrote
+// Gets a timestamp or a count. Returns false if there is none, as for the commit of a transaction that wrote
 // nothing.
 //
 // # Safety
@@ -912,7 +886,7 @@ bool ferrite_result_checksum(const struct ferrite_result *result,
 // `result` must be NULL or not freed yet.
 struct ferrite_raw *ferrite_result_take_raw(struct ferrite_result *result);
 
-// Takes the client from a result of `ferrite_txns_connect`. Returns NULL on later calls and for other results. Free it with
+// Takes the database from a result of `ferrite_open`. Returns NULL on later calls and for other results. Free it with
 // `ferrite_txns_free`.
 //
 // # Safety
@@ -1097,19 +1071,6 @@ void ferrite_txn_free(struct ferrite_txn *txn);
 // `txns` must be NULL or not freed yet.
 void ferrite_txns_close(const struct ferrite_txns *txns);
 
-// Connects to a cluster. `endpoints` are comma-separated PD addresses. `options` is NULL or a comma-separated list of
-// `name=value`: `deadline` (per call, such as `500ms`; default 5s), `keyspace`, `keyspace-id`, `batch-commands`, `connections`,
-// `retry-undetermined`, `answer-bytes-max`; for TLS `ca`, `cert` and `key`, each the path of a PEM file or PEM text. Get the
-// client from the result with `ferrite_result_take_txns`.
-//
-// # Safety
-// The rules at the top of this header apply.
-void ferrite_txns_connect(const char *endpoints,
-                          const char *options,
-                          ferrite_done done,
-                          void *user,
-                          struct ferrite_call **call);
-
 // Returns a handle to the same client with a different deadline per call, also in its transactions. It must be freed separately.
 //
 // # Safety
@@ -1119,8 +1080,7 @@ struct ferrite_txns *ferrite_txns_with_deadline(const struct ferrite_txns *txns,
 
 // Creates a transaction: `ferrite_result_take_txn`. It begins with its first read, lock or commit. `options` is NULL or a
 // comma-separated list of `name=value`: `pessimistic`, `lock-wait` (`no`, `deadline`, or a time as `50ms`), `async-commit`,
-// `one-phase`, `causal`, `deadline`, `serializable`. In a pessimistic transaction, use `ferrite_txn_get_for_update` to read keys
-// that you will write.
+// `one-phase`, `causal`, `deadline`, `serializable` (default: that of the database).
 //
 // # Safety
 // The rules at the top of this header apply.
@@ -1139,37 +1099,14 @@ void ferrite_txns_timestamp(const struct ferrite_txns *txns,
                             void *user,
                             struct ferrite_call **call);
 
-// Resolves old locks and advances the GC safe point to `safe_point`. `ferrite_result_number` returns the resulting safe point.
-//
-// # Safety
-// The rules at the top of this header apply.
-void ferrite_txns_gc(const struct ferrite_txns *txns,
-                     uint64_t safe_point,
-                     ferrite_done done,
-                     void *user,
-                     struct ferrite_call **call);
-
-// Resolves the locks in [`start`, `end`) of transactions that started at or before `ts`. `ferrite_result_number` returns the
-// number of locks.
-//
-// # Safety
-// The rules at the top of this header apply.
-void ferrite_txns_resolve_locks(const struct ferrite_txns *txns,
-                                struct ferrite_bytes start,
-                                struct ferrite_bytes end,
-                                uint64_t ts,
-                                ferrite_done done,
-                                void *user,
-                                struct ferrite_call **call);
-
 // Returns the client's metrics in the Prometheus text format: `ferrite_result_value`. Returns NULL only if `txns` is NULL.
 //
 // # Safety
 // `txns` must be NULL or not freed yet.
 struct ferrite_result *ferrite_txns_metrics(const struct ferrite_txns *txns);
 
-// Creates a snapshot at `ts`, a timestamp from `ferrite_txns_timestamp`. With 0, the first read gets the timestamp. `UINT64_MAX`
-// reads the latest version of each key, which is not consistent across keys.
+// Creates a snapshot at `ts`, a timestamp from `ferrite_txns_timestamp`. With 0, the first read gets the timestamp. A read at a
+// timestamp from the future is rejected.
 //
 // # Safety
 // `txns` must be NULL or not freed yet.
@@ -1241,8 +1178,7 @@ void ferrite_txn_start(const struct ferrite_txn *txn,
                        void *user,
                        struct ferrite_call **call);
 
-// Reads a key: `ferrite_result_value`. In a pessimistic transaction, use `ferrite_txn_get_for_update` to read keys that you will
-// write. Until the key is locked, this returns its value at the start timestamp, and a newer value causes no conflict.
+// Reads a key: `ferrite_result_value`.
 //
 // # Safety
 // The rules at the top of this header apply.
@@ -1379,8 +1315,7 @@ void ferrite_txn_rollback_to(const struct ferrite_txn *txn,
 
 // Commits. `ferrite_result_number` returns the commit timestamp, unless there were no writes. A started commit continues if the
 // call is cancelled. After `FERRITE_CLASS_UNDETERMINED` the outcome is unknown. After any other error, the transaction is not
-// committed. The commit waits for the earlier calls. It fails if one of their writes or locks was cancelled or failed, unless that
-// was a rejection which the program had already seen with `ferrite_result_class`.
+// committed. It fails if one of the transaction's calls is in flight, or if a write has failed and no savepoint has undone it.
 //
 // # Safety
 // The rules at the top of this header apply.
@@ -1407,7 +1342,7 @@ struct ferrite_range ferrite_prefix_range(struct ferrite_bytes prefix,
                                           uint8_t *end);
 
 // Watches the keys from `start` inclusive to `end` exclusive (empty: no bound): `ferrite_result_take_watch`. `options` is NULL
-// or a comma-separated list of `name=value`: `after` (a checkpoint; default now), `snapshot`, `old-values`, `progress-interval`
+// or a comma-separated list of `name=value`: `after` (a checkpoint or a timestamp; default now), `snapshot`, `old-values`, `progress-interval`
 // (default 5s), `buffer-bytes-max` (default 64 MiB), `split-transactions`, `skip-erased`, `name`. With `match=prefix` or
 // `match=key`, `start` is a prefix or the only key, and `end` must be empty.
 //
@@ -1433,9 +1368,10 @@ void ferrite_raw_watch(const struct ferrite_raw *raw,
                        void *user,
                        struct ferrite_call **call);
 
-// Waits for the next batch, without a deadline: `ferrite_result_changes`, `ferrite_result_is_snapshot`, and
-// `ferrite_result_number` for its checkpoint. Batches have whole transactions in commit order, without gaps or duplicates. One
-// without changes reports progress. A cancelled call loses nothing, and any other error ends the watch.
+// Waits for the next batch, without a deadline: `ferrite_result_changes`, `ferrite_result_is_snapshot`,
+// `ferrite_result_checkpoint`, and `ferrite_result_number` for the checkpoint's timestamp. Batches have whole transactions in
+// commit order, without gaps or duplicates. One without changes reports progress. A cancelled call loses nothing, and any other
+// error ends the watch.
 //
 // # Safety
 // The rules at the top of this header apply.
@@ -1444,7 +1380,7 @@ void ferrite_watch_next(const struct ferrite_watch *watch,
                         void *user,
                         struct ferrite_call **call);
 
-// Returns the checkpoint before the first batch: the start timestamp, or 0 if a snapshot comes first or `watch` is NULL.
+// Returns the timestamp at which the watch starts, or 0 if a snapshot comes first or `watch` is NULL.
 //
 // # Safety
 // `watch` must be NULL or not freed yet.

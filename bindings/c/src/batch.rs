@@ -1,11 +1,11 @@
 //! Atomic batches: checks, mutations and their results.
 
 use std::ffi::c_void;
-use std::time::Duration;
 
 use binding::{Applied, Check, Expiry, Failure, Mutation, Reply};
 
 use crate::call::{CallHandle, Done, launch};
+use crate::entry::{after, until};
 use crate::handle::get;
 use crate::result::{ResultHandle, reply, write_output};
 use crate::txn::TxnsHandle;
@@ -57,15 +57,11 @@ pub enum MutationKindCode {
     PutKeepingTtl = 5,
 }
 
-/// Combine this with a mutation's kind by `|`. The expiry from `ttl_ms` is then not rounded up to a whole second, and `expires_at`
-/// is in milliseconds.
-pub const FERRITE_MUTATION_EXACT: u32 = 256;
-
 /// A change of one key.
 #[repr(C)]
 #[derive(Clone, Copy)]
 pub struct MutationParts {
-    /// A `ferrite_mutation_kind`, and optionally `FERRITE_MUTATION_EXACT`.
+    /// A `ferrite_mutation_kind`.
     pub kind: u32,
     pub key: Slice,
     /// The value of a put.
@@ -73,8 +69,8 @@ pub struct MutationParts {
     pub operand: i64,
     /// The time to live; 0 for none. A counter takes it only when it is created.
     pub ttl_ms: u64,
-    /// Instead of `ttl_ms`, the expiry in seconds since the Unix epoch; 0 for none.
-    pub expires_at: u64,
+    /// Instead of `ttl_ms`, the expiry in milliseconds since the Unix epoch; 0 for none.
+    pub expires_at_ms: u64,
 }
 
 impl CheckParts {
@@ -93,20 +89,35 @@ impl MutationParts {
     unsafe fn copy(&self) -> Result<Mutation, Failure> {
         // SAFETY: guaranteed by the caller.
         let (key, value) = unsafe { (self.key.copy(), self.value.copy()) };
-        let (ttl, time) = match self.kind & FERRITE_MUTATION_EXACT {
-            0 => (Expiry::After(Duration::from_millis(self.ttl_ms)), Expiry::At(self.expires_at)),
-            _ => (Expiry::AfterMs(self.ttl_ms), Expiry::AtMs(self.expires_at)),
+        let expiry = match (self.ttl_ms, self.expires_at_ms) {
+            (0, 0) => Expiry::Never,
+            (ttl_ms, 0) => after(ttl_ms),
+            (0, time_ms) => until(time_ms),
+            _ => return Err(Failure::configuration("a mutation has both ttl_ms and expires_at_ms".into())),
         };
-        let expiry = Expiry::one_of([(self.ttl_ms > 0).then_some(ttl), (self.expires_at > 0).then_some(time)])?;
-        binding::mutation(self.kind & !FERRITE_MUTATION_EXACT, key, value, self.operand, expiry)
+        binding::mutation(self.kind, key, value, self.operand, expiry)
+    }
+}
+
+/// # Safety
+/// The arrays must have these lengths, and [`Slice::copy`] must be able to read their keys and values.
+unsafe fn copy_batch(
+    (checks, check_count): (*const CheckParts, usize),
+    (mutations, mutation_count): (*const MutationParts, usize),
+) -> Result<(Vec<Check>, Vec<Mutation>), Failure> {
+    // SAFETY: guaranteed by the caller.
+    unsafe {
+        let checks = array(checks, check_count).iter().map(|check| check.copy());
+        let mutations = array(mutations, mutation_count).iter().map(|mutation| mutation.copy());
+        Ok((checks.collect::<Result<_, _>>()?, mutations.collect::<Result<_, _>>()?))
     }
 }
 
 /// Commits all mutations if all checks hold, atomically and at most once. The checks see the state before the mutations. A key
 /// can have one mutation.
 ///
-/// A failed check is not an error: test `ferrite_result_failed_check`. Otherwise `ferrite_result_number` returns the commit
-/// timestamp, and `ferrite_result_counters` the new counters. A counter that overflows or is not numeric fails the call with
+/// `ferrite_result_number` returns the commit timestamp, and `ferrite_result_counters` the new counters. A failed check is
+/// `FERRITE_CLASS_CHECK_FAILED`, or `FERRITE_CLASS_LEASE_LOST` for a guard. A counter that overflows or is not numeric is
 /// `FERRITE_CLASS_REFUSED`.
 ///
 /// # Safety
@@ -125,11 +136,34 @@ pub unsafe extern "C" fn ferrite_txns_apply(
     // SAFETY: the caller follows the rules at the top of the header.
     unsafe {
         launch(done, user, call, || {
-            let txns = get(txns).0.clone();
-            let (checks, mutations) = (array(checks, check_count), array(mutations, mutation_count));
-            let checks: Result<Vec<Check>, Failure> = checks.iter().map(|check| check.copy()).collect();
-            let mutations: Result<Vec<Mutation>, Failure> = mutations.iter().map(|mutation| mutation.copy()).collect();
-            async move { txns.apply(checks?, mutations?).await }
+            let work = copy_batch((checks, check_count), (mutations, mutation_count));
+            let work = work.map(|(checks, mutations)| get(txns).0.apply(checks, mutations));
+            async move { work?.await }
+        })
+    }
+}
+
+/// Like `ferrite_txns_apply`, but a failed check has `FERRITE_CLASS_OK`: test `ferrite_result_failed_check`.
+///
+/// # Safety
+/// The rules at the top of this header apply.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn ferrite_txns_try_apply(
+    txns: *const TxnsHandle,
+    checks: *const CheckParts,
+    check_count: usize,
+    mutations: *const MutationParts,
+    mutation_count: usize,
+    done: Done,
+    user: *mut c_void,
+    call: *mut *mut CallHandle,
+) {
+    // SAFETY: the caller follows the rules at the top of the header.
+    unsafe {
+        launch(done, user, call, || {
+            let work = copy_batch((checks, check_count), (mutations, mutation_count));
+            let work = work.map(|(checks, mutations)| get(txns).0.try_apply(checks, mutations));
+            async move { work?.await }
         })
     }
 }
@@ -142,10 +176,7 @@ pub unsafe extern "C" fn ferrite_txns_apply(
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ferrite_result_failed_check(result: *const ResultHandle, index: *mut usize) -> bool {
     // SAFETY: guaranteed by the caller.
-    let found = match unsafe { reply(result) } {
-        Some(Reply::Applied(Applied::CheckFailed { index, .. })) => Some(*index),
-        _ => None,
-    };
+    let found = unsafe { result.as_ref() }.and_then(ResultHandle::failed_check);
     // SAFETY: guaranteed by the caller.
     unsafe { write_output(index, found) }
 }

@@ -2,25 +2,23 @@
 
 use std::ffi::{c_char, c_void};
 
-use binding::{Expiry, Txns};
+use binding::Txns;
 
 use crate::call::{CallHandle, Done, launch};
+use crate::entry::after;
 use crate::handle::get;
 use crate::scan::ScanHandle;
 use crate::txn::{TxnHandle, TxnsHandle};
 use crate::value::{ScanRange, Slice, copy_keys, copy_text};
 
-/// Opens a database: `ferrite_result_take_txns`. It takes the arguments of `ferrite_txns_connect`, and its handle has the same
-/// functions, with three differences:
-///
-/// - Transactions are serializable, unless they have the option `serializable=false`.
-/// - A TTL is exact, and is not rounded up to a whole second.
-/// - A commit fails if one of the transaction's calls is in flight, or if one of its writes has failed and no savepoint has undone
-///   that write.
+/// Opens a database: `ferrite_result_take_txns`. `endpoints` are comma-separated addresses of PD or of entry ports, or the path of
+/// a profile. `options` is NULL or a comma-separated list of `name=value`: `deadline` (per call, such as `500ms`; default 5s),
+/// `serializable` (default true), `keyspace`, `keyspace-id`, `batch-commands`, `connections`, `answer-bytes-max`; for TLS `ca`,
+/// `cert` and `key`, each the path of a PEM file or PEM text.
 ///
 /// # Safety
 /// The rules at the top of this header apply.
-#[unsafe(no_mangle)]
+#[unsafe(export_name = "ferrite_open_10")]
 pub unsafe extern "C" fn ferrite_open(
     endpoints: *const c_char,
     options: *const c_char,
@@ -109,12 +107,7 @@ pub unsafe extern "C" fn ferrite_txns_put(
     call: *mut *mut CallHandle,
 ) {
     // SAFETY: the caller follows the rules at the top of the header.
-    unsafe {
-        let expiry = if ttl_ms == 0 { Expiry::Never } else { Expiry::AfterMs(ttl_ms) };
-        launch(done, user, call, || {
-            get(txns).0.put_expiring(key.copy(), value.copy(), expiry)
-        })
-    }
+    unsafe { launch(done, user, call, || get(txns).0.put(key.copy(), value.copy(), after(ttl_ms))) }
 }
 
 /// Deletes a key if it exists.

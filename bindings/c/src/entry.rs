@@ -1,7 +1,7 @@
 //! Transactional values that expire, and reads that return a value's commit timestamp and expiry.
 
 use std::ffi::c_void;
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use binding::{Entry, Expiry};
 
@@ -19,8 +19,8 @@ pub struct EntryParts {
     pub value: Slice,
     /// When the value was committed; 0 for a transaction's own write.
     pub commit_ts: u64,
-    /// When the value expires, in seconds since the Unix epoch; 0 for never.
-    pub expires_at: u64,
+    /// When the value expires, in milliseconds since the Unix epoch; 0 for never.
+    pub expires_at_ms: u64,
 }
 
 impl EntryParts {
@@ -29,13 +29,30 @@ impl EntryParts {
             key: Slice::of(&entry.key),
             value: Slice::of(&entry.value),
             commit_ts: entry.commit_ts.0,
-            expires_at: entry.expires_at.unwrap_or(0),
+            expires_at_ms: entry.expires_at_ms().unwrap_or(0),
         }
     }
 }
 
-/// Like `ferrite_txn_put`, for a value that expires `ttl_ms` after the commit, rounded up to a whole second of the clock.
-/// With 0, it never expires.
+/// Converts a TTL, where 0 means none.
+pub(crate) fn after(ttl_ms: u64) -> Expiry {
+    if ttl_ms == 0 {
+        Expiry::Never
+    } else {
+        Expiry::After(Duration::from_millis(ttl_ms))
+    }
+}
+
+/// Converts a time since the Unix epoch, where 0 means never.
+pub(crate) fn until(time_ms: u64) -> Expiry {
+    if time_ms == 0 {
+        Expiry::Never
+    } else {
+        Expiry::At(UNIX_EPOCH + Duration::from_millis(time_ms))
+    }
+}
+
+/// Like `ferrite_txn_put`, for a value that expires `ttl_ms` after the commit. With 0, it never expires.
 ///
 /// # Safety
 /// The rules at the top of this header apply.
@@ -52,66 +69,12 @@ pub unsafe extern "C" fn ferrite_txn_put_with_ttl(
     // SAFETY: the caller follows the rules at the top of the header.
     unsafe {
         launch(done, user, call, || {
-            let expiry = match ttl_ms {
-                0 => Expiry::Never,
-                _ => Expiry::After(Duration::from_millis(ttl_ms)),
-            };
-            write(get(txn), |txn| txn.put_expiring(key.copy(), value.copy(), expiry))
+            write(get(txn), |txn| txn.put(key.copy(), value.copy(), after(ttl_ms)))
         })
     }
 }
 
-/// Like `ferrite_txn_put`, for a value that expires at a time in seconds since the Unix epoch. With 0, it never expires.
-///
-/// # Safety
-/// The rules at the top of this header apply.
-#[unsafe(no_mangle)]
-pub unsafe extern "C" fn ferrite_txn_put_until(
-    txn: *const TxnHandle,
-    key: Slice,
-    value: Slice,
-    expires_at: u64,
-    done: Done,
-    user: *mut c_void,
-    call: *mut *mut CallHandle,
-) {
-    // SAFETY: the caller follows the rules at the top of the header.
-    unsafe {
-        launch(done, user, call, || {
-            let expiry = if expires_at == 0 {
-                Expiry::Never
-            } else {
-                Expiry::At(expires_at)
-            };
-            write(get(txn), |txn| txn.put_expiring(key.copy(), value.copy(), expiry))
-        })
-    }
-}
-
-/// Like `ferrite_txn_put_with_ttl`, without rounding.
-///
-/// # Safety
-/// The rules at the top of this header apply.
-#[unsafe(no_mangle)]
-pub unsafe extern "C" fn ferrite_txn_put_with_ttl_ms(
-    txn: *const TxnHandle,
-    key: Slice,
-    value: Slice,
-    ttl_ms: u64,
-    done: Done,
-    user: *mut c_void,
-    call: *mut *mut CallHandle,
-) {
-    // SAFETY: the caller follows the rules at the top of the header.
-    unsafe {
-        launch(done, user, call, || {
-            let expiry = if ttl_ms == 0 { Expiry::Never } else { Expiry::AfterMs(ttl_ms) };
-            write(get(txn), |txn| txn.put_expiring(key.copy(), value.copy(), expiry))
-        })
-    }
-}
-
-/// Like `ferrite_txn_put_until`, in milliseconds since the Unix epoch.
+/// Like `ferrite_txn_put`, for a value that expires at a time in milliseconds since the Unix epoch. With 0, it never expires.
 ///
 /// # Safety
 /// The rules at the top of this header apply.
@@ -128,12 +91,7 @@ pub unsafe extern "C" fn ferrite_txn_put_until_ms(
     // SAFETY: the caller follows the rules at the top of the header.
     unsafe {
         launch(done, user, call, || {
-            let expiry = if expires_at_ms == 0 {
-                Expiry::Never
-            } else {
-                Expiry::AtMs(expires_at_ms)
-            };
-            write(get(txn), |txn| txn.put_expiring(key.copy(), value.copy(), expiry))
+            write(get(txn), |txn| txn.put(key.copy(), value.copy(), until(expires_at_ms)))
         })
     }
 }
@@ -154,7 +112,7 @@ pub unsafe extern "C" fn ferrite_txn_put_keeping_ttl(
     // SAFETY: the caller follows the rules at the top of the header.
     unsafe {
         launch(done, user, call, || {
-            write(get(txn), |txn| txn.put_expiring(key.copy(), value.copy(), Expiry::Kept))
+            write(get(txn), |txn| txn.put(key.copy(), value.copy(), Expiry::Keep))
         })
     }
 }

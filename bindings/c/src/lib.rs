@@ -5,8 +5,8 @@
 //! a function returns. The library frees what it allocated: results, handles and calls. A handle may be freed while its calls are
 //! in flight. No panic and no Rust type crosses the boundary.
 //!
-//! Names and numbers in the header never change their meaning, and [`ferrite_abi_version`] counts additions. Similar functions
-//! are written out, because cbindgen does not expand macros.
+//! Names and numbers in the header never change their meaning. [`ferrite_abi_version`] counts changes. Similar functions are
+//! written out, because cbindgen does not expand macros.
 
 // The ABI consists of raw pointers. Each block names the guarantee that it relies on.
 #![allow(unsafe_code)]
@@ -26,8 +26,8 @@ mod txn;
 mod value;
 mod watch;
 
-/// Returns the ABI version, which increases with each addition.
+/// Returns the ABI version, which increases with each change of the header.
 #[unsafe(no_mangle)]
 pub extern "C" fn ferrite_abi_version() -> u32 {
-    9
+    10
 }

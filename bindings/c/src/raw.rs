@@ -44,7 +44,7 @@ pub unsafe extern "C" fn ferrite_raw_close(raw: *const RawHandle) {
 ///
 /// # Safety
 /// The rules at the top of this header apply.
-#[unsafe(no_mangle)]
+#[unsafe(export_name = "ferrite_raw_connect_10")]
 pub unsafe extern "C" fn ferrite_raw_connect(
     endpoints: *const c_char,
     options: *const c_char,

@@ -24,6 +24,7 @@ pub struct ResultHandle {
     hint: Option<CString>,
     token: Option<CString>,
     reason: Option<CString>,
+    checkpoint: Option<CString>,
 }
 
 /// The kind of an error, or `FERRITE_CLASS_OK` for success.
@@ -35,7 +36,7 @@ pub enum ClassCode {
     Retryable = 1,
     /// The deadline expired. The call had no effect, or is safe to repeat.
     Deadline = 2,
-    /// Write conflict: another transaction wrote one of this transaction's keys.
+    /// The transaction lost a race against another one.
     Conflict = 3,
     /// Another transaction holds a lock, and the call did not wait for its release.
     Locked = 4,
@@ -63,6 +64,8 @@ pub enum ClassCode {
     TooOld = 15,
     /// A lease that guards the transaction was not held at its commit.
     LeaseLost = 16,
+    /// A check of a batch failed: `ferrite_result_failed_check`.
+    CheckFailed = 17,
 }
 
 /// A key's remaining time to live (TTL).
@@ -109,6 +112,7 @@ impl ClassCode {
             Class::Internal => ClassCode::Internal,
             Class::TooOld => ClassCode::TooOld,
             Class::LeaseLost => ClassCode::LeaseLost,
+            Class::CheckFailed => ClassCode::CheckFailed,
         }
     }
 }
@@ -126,12 +130,13 @@ impl ResultHandle {
             _ => Vec::new(),
         };
         let entries = match &outcome {
-            Ok(Reply::Entries(entries)) => entries.iter().map(|exact| EntryParts::of(&exact.entry)).collect(),
+            Ok(Reply::Entries(entries)) => entries.iter().map(EntryParts::of).collect(),
             Ok(Reply::Applied(Applied::CheckFailed { current, .. })) => current.iter().map(EntryParts::of).collect(),
+            Err(Failure { check: Some(check), .. }) => check.current.iter().map(EntryParts::of).collect(),
             _ => Vec::new(),
         };
         let changes = match &outcome {
-            Ok(Reply::Batch(changes)) => changes.batch.changes.iter().map(ChangeParts::of).collect(),
+            Ok(Reply::Batch(batch)) => batch.changes.iter().map(ChangeParts::of).collect(),
             _ => Vec::new(),
         };
         let (message, hint, token) = match &outcome {
@@ -143,6 +148,11 @@ impl ResultHandle {
             ),
         };
         let reason = outcome.as_ref().err().and_then(|failure| failure.reason).map(text);
+        let checkpoint = match &outcome {
+            Ok(Reply::Batch(batch)) => Some(batch.checkpoint),
+            Ok(Reply::Watch(watch)) => Some(watch.start()),
+            _ => None,
+        };
         boxed(ResultHandle {
             outcome,
             pairs,
@@ -152,7 +162,16 @@ impl ResultHandle {
             hint,
             token,
             reason,
+            checkpoint: checkpoint.and_then(binding::checkpoint_text).as_deref().map(text),
         })
+    }
+
+    pub(crate) fn failed_check(&self) -> Option<usize> {
+        match &self.outcome {
+            Ok(Reply::Applied(Applied::CheckFailed { index, .. })) => Some(*index),
+            Ok(_) => None,
+            Err(failure) => failure.check.as_ref().map(|check| check.index),
+        }
     }
 
     fn take(&mut self, is_expected: impl Fn(&Reply) -> bool) -> Option<Reply> {
@@ -177,14 +196,13 @@ pub(crate) unsafe fn reply<'a>(result: *const ResultHandle) -> Option<&'a Reply>
     unsafe { result.as_ref() }.and_then(|result| result.outcome.as_ref().ok())
 }
 
-/// Returns the failure, if `result` is one, and records that the program has seen it.
+/// Returns the failure, if `result` is one.
 ///
 /// # Safety
 /// `result` must be NULL or not freed yet.
-unsafe fn seen_failure<'a>(result: *const ResultHandle) -> Option<&'a Failure> {
+unsafe fn failure_of<'a>(result: *const ResultHandle) -> Option<&'a Failure> {
     // SAFETY: guaranteed by the caller.
-    let failure = unsafe { result.as_ref() }.and_then(|result| result.outcome.as_ref().err());
-    failure.inspect(|failure| failure.acknowledge())
+    unsafe { result.as_ref() }.and_then(|result| result.outcome.as_ref().err())
 }
 
 /// Writes `value` to an output parameter. Returns false if there is no value.
@@ -200,15 +218,14 @@ pub(crate) unsafe fn write_output<T>(to: *mut T, value: Option<T>) -> bool {
     true
 }
 
-/// Returns `FERRITE_CLASS_OK`, or the kind of the failure. A transaction can commit without a rejected write only if this or
-/// another accessor of the error was called first.
+/// Returns `FERRITE_CLASS_OK`, or the kind of the failure.
 ///
 /// # Safety
 /// `result` must be NULL or not freed yet.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ferrite_result_class(result: *const ResultHandle) -> ClassCode {
     // SAFETY: guaranteed by the caller.
-    match unsafe { seen_failure(result) } {
+    match unsafe { failure_of(result) } {
         Some(failure) => ClassCode::of(failure.class),
         None if result.is_null() => ClassCode::Internal,
         None => ClassCode::Ok,
@@ -222,7 +239,7 @@ pub unsafe extern "C" fn ferrite_result_class(result: *const ResultHandle) -> Cl
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ferrite_result_message(result: *const ResultHandle) -> *const c_char {
     // SAFETY: guaranteed by the caller.
-    let message = unsafe { seen_failure(result).and(result.as_ref()) }.and_then(|result| result.message.as_ref());
+    let message = unsafe { result.as_ref() }.and_then(|result| result.message.as_ref());
     message.map_or(null(), |message| message.as_ptr())
 }
 
@@ -233,7 +250,7 @@ pub unsafe extern "C" fn ferrite_result_message(result: *const ResultHandle) -> 
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ferrite_result_hint(result: *const ResultHandle) -> *const c_char {
     // SAFETY: guaranteed by the caller.
-    let hint = unsafe { seen_failure(result).and(result.as_ref()) }.and_then(|result| result.hint.as_ref());
+    let hint = unsafe { result.as_ref() }.and_then(|result| result.hint.as_ref());
     hint.map_or(null(), |hint| hint.as_ptr())
 }
 
@@ -244,7 +261,7 @@ pub unsafe extern "C" fn ferrite_result_hint(result: *const ResultHandle) -> *co
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ferrite_result_token(result: *const ResultHandle) -> *const c_char {
     // SAFETY: guaranteed by the caller.
-    let token = unsafe { seen_failure(result).and(result.as_ref()) }.and_then(|result| result.token.as_ref());
+    let token = unsafe { result.as_ref() }.and_then(|result| result.token.as_ref());
     token.map_or(null(), |token| token.as_ptr())
 }
 
@@ -255,7 +272,7 @@ pub unsafe extern "C" fn ferrite_result_token(result: *const ResultHandle) -> *c
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ferrite_result_reason(result: *const ResultHandle) -> *const c_char {
     // SAFETY: guaranteed by the caller.
-    let reason = unsafe { seen_failure(result).and(result.as_ref()) }.and_then(|result| result.reason.as_ref());
+    let reason = unsafe { result.as_ref() }.and_then(|result| result.reason.as_ref());
     reason.map_or(null(), |reason| reason.as_ptr())
 }
 
@@ -266,7 +283,7 @@ pub unsafe extern "C" fn ferrite_result_reason(result: *const ResultHandle) -> *
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ferrite_result_retryable(result: *const ResultHandle) -> bool {
     // SAFETY: guaranteed by the caller.
-    unsafe { seen_failure(result) }.is_some_and(|failure| failure.retryable)
+    unsafe { failure_of(result) }.is_some_and(|failure| failure.retryable)
 }
 
 /// Gets the key that caused the error. Returns false if there is none.
@@ -276,7 +293,7 @@ pub unsafe extern "C" fn ferrite_result_retryable(result: *const ResultHandle) -
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ferrite_result_key(result: *const ResultHandle, key: *mut Slice) -> bool {
     // SAFETY: guaranteed by the caller.
-    let failure = unsafe { seen_failure(result) };
+    let failure = unsafe { failure_of(result) };
     let found = failure.and_then(|failure| failure.key.as_deref()).map(Slice::of);
     // SAFETY: guaranteed by the caller.
     unsafe { write_output(key, found) }
@@ -347,60 +364,26 @@ pub unsafe extern "C" fn ferrite_result_changes(result: *const ResultHandle, cou
     changes.as_ptr()
 }
 
-/// Returns the expiry of the entry or change at `index`, in milliseconds since the Unix epoch; 0 for never. That of a failed
-/// check's entry is rounded up to a whole second.
+/// Returns the checkpoint of a watch's batch or of its start, for the option `after`. It is NULL in all batches of a snapshot but
+/// the last.
 ///
 /// # Safety
 /// `result` must be NULL or not freed yet.
 #[unsafe(no_mangle)]
-pub unsafe extern "C" fn ferrite_result_expires_at_ms(result: *const ResultHandle, index: usize) -> u64 {
+pub unsafe extern "C" fn ferrite_result_checkpoint(result: *const ResultHandle) -> *const c_char {
     // SAFETY: guaranteed by the caller.
-    let found = match unsafe { reply(result) } {
-        Some(Reply::Entries(entries)) => entries.get(index).and_then(|exact| exact.expires_at_ms),
-        Some(Reply::Batch(changes)) => changes.details.get(index).and_then(|details| details.expires_at_ms),
-        Some(Reply::Applied(Applied::CheckFailed { current, .. })) => {
-            current.as_slice().get(index).and_then(binding::rounded_expiry_ms)
-        }
-        _ => None,
-    };
-    found.unwrap_or(0)
+    let checkpoint = unsafe { result.as_ref() }.and_then(|result| result.checkpoint.as_ref());
+    checkpoint.map_or(null(), |checkpoint| checkpoint.as_ptr())
 }
 
-/// Returns true if the change at `index` is the delete of a key that had expired.
-///
-/// # Safety
-/// `result` must be NULL or not freed yet.
-#[unsafe(no_mangle)]
-pub unsafe extern "C" fn ferrite_result_is_expiry(result: *const ResultHandle, index: usize) -> bool {
-    // SAFETY: guaranteed by the caller.
-    match unsafe { reply(result) } {
-        Some(Reply::Batch(changes)) => changes.details.get(index).is_some_and(|details| details.is_expiry),
-        _ => false,
-    }
-}
-
-/// Returns when the value of the change at `index` was committed, for a check of that timestamp; 0 if there is no such change. It
-/// differs from the change's `commit_ts` only in initial values.
-///
-/// # Safety
-/// `result` must be NULL or not freed yet.
-#[unsafe(no_mangle)]
-pub unsafe extern "C" fn ferrite_result_value_ts(result: *const ResultHandle, index: usize) -> u64 {
-    // SAFETY: guaranteed by the caller.
-    match unsafe { reply(result) } {
-        Some(Reply::Batch(changes)) => changes.details.get(index).map_or(0, |details| details.value_ts.0),
-        _ => 0,
-    }
-}
-
-/// Returns true if a watch's batch has initial values. The checkpoint is 0 in all such batches but the last.
+/// Returns true if a watch's batch has initial values.
 ///
 /// # Safety
 /// `result` must be NULL or not freed yet.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ferrite_result_is_snapshot(result: *const ResultHandle) -> bool {
     // SAFETY: guaranteed by the caller.
-    matches!(unsafe { reply(result) }, Some(Reply::Batch(changes)) if changes.batch.snapshot)
+    matches!(unsafe { reply(result) }, Some(Reply::Batch(batch)) if batch.snapshot)
 }
 
 /// Returns the result of `ferrite_raw_ttl` and stores the remaining time in `seconds`.
@@ -423,7 +406,7 @@ pub unsafe extern "C" fn ferrite_result_ttl(result: *const ResultHandle, seconds
     }
 }
 
-/// Gets a timestamp, a checkpoint or a count. Returns false if there is none, as for the commit of a transaction that wrote
+/// Gets a timestamp or a count. Returns false if there is none, as for the commit of a transaction that wrote
 /// nothing.
 ///
 /// # Safety
@@ -437,7 +420,7 @@ pub unsafe extern "C" fn ferrite_result_number(result: *const ResultHandle, numb
             Some(commit_ts.0)
         }
         Some(Reply::Count(count)) => Some(*count),
-        Some(Reply::Batch(changes)) => Some(changes.batch.checkpoint.0),
+        Some(Reply::Batch(batch)) => Some(batch.checkpoint.ts.0),
         Some(Reply::Flag(flag)) => Some(u64::from(*flag)),
         _ => None,
     };
@@ -478,7 +461,7 @@ pub unsafe extern "C" fn ferrite_result_take_raw(result: *mut ResultHandle) -> *
     }
 }
 
-/// Takes the client from a result of `ferrite_txns_connect`. Returns NULL on later calls and for other results. Free it with
+/// Takes the database from a result of `ferrite_open`. Returns NULL on later calls and for other results. Free it with
 /// `ferrite_txns_free`.
 ///
 /// # Safety
@@ -565,6 +548,7 @@ pub extern "C" fn ferrite_class_name(class: u32) -> *const c_char {
         c"internal",
         c"too_old",
         c"lease_lost",
+        c"check_failed",
     ];
     names.get(class as usize).map_or(c"unknown", |name| *name).as_ptr()
 }

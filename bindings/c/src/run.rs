@@ -1,5 +1,6 @@
 //! Runs that retry a transaction, and the outcomes of undetermined commits.
 
+use std::cell::Cell;
 use std::ffi::{c_char, c_void};
 
 use binding::{CommitOutcome, Failure, Outcome, Reply};
@@ -10,8 +11,13 @@ use crate::result::{ResultHandle, reply};
 use crate::txn::{TxnHandle, TxnsHandle};
 use crate::value::copy_text;
 
+thread_local! {
+    /// Whether the function of a run is on this thread's stack.
+    static IS_IN_RUN: Cell<bool> = const { Cell::new(false) };
+}
+
 /// The function of `ferrite_txns_run`. It returns true to commit, and false after an error or to roll back. It borrows `txn`, and
-/// must not commit it, roll it back or free it.
+/// must not commit it, roll it back, free it or start another run.
 pub type TxnFunction = Option<unsafe extern "C" fn(user: *mut c_void, txn: *const TxnHandle) -> bool>;
 
 /// The outcome of a commit that was undetermined.
@@ -55,7 +61,7 @@ pub unsafe extern "C" fn ferrite_txns_run(
     let first = binding::wait(async {
         // SAFETY: the caller follows the rules at the top of the header.
         let (txns, options) = unsafe { (get(txns), copy_text(options)) };
-        txns.0.run(options?).await
+        txns.0.run(options?, IS_IN_RUN.get()).await
     });
     // SAFETY: guaranteed by the caller. The handle outlives the call.
     ResultHandle::boxed(attempts(first, |txn| unsafe { function(user, txn) }))
@@ -79,8 +85,8 @@ pub unsafe extern "C" fn ferrite_txns_begin_run(
     unsafe {
         let options = copy_text(options);
         launch(done, user, call, || {
-            let txns = get(txns).0.clone();
-            async move { txns.run(options?).await }
+            let (txns, is_nested) = (get(txns).0.clone(), IS_IN_RUN.get());
+            async move { txns.run(options?, is_nested).await }
         })
     }
 }
@@ -163,7 +169,10 @@ fn attempts(mut outcome: Outcome, function: impl Fn(&TxnHandle) -> bool) -> Outc
             Reply::Done => return Err(Failure::function_failed()),
             committed => return Ok(committed),
         };
-        outcome = if function(&txn) {
+        IS_IN_RUN.set(true);
+        let is_success = function(&txn);
+        IS_IN_RUN.set(false);
+        outcome = if is_success {
             binding::wait(txn.0.commit_attempt())
         } else {
             binding::wait(txn.0.abort_attempt())

@@ -106,7 +106,7 @@ pub unsafe extern "C" fn ferrite_tuple_range(tuple: *const TupleHandle) -> ScanR
     ScanRange {
         start: slice_of(tuple.map(|tuple| &tuple.start)),
         end: slice_of(tuple.map(|tuple| &tuple.end)),
-        limit: 0,
+        limit: std::ptr::null(),
         reverse: false,
         keys_only: false,
     }

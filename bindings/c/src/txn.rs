@@ -1,10 +1,11 @@
 //! Transactions and snapshots.
 
 use std::ffi::{c_char, c_void};
+use std::panic::AssertUnwindSafe;
 use std::ptr::null_mut;
 use std::time::Duration;
 
-use binding::{ReadFrom, Receipt, Reply, Snap, Txn, Txns, range};
+use binding::{Expiry, ReadFrom, Reply, Snap, Txn, Txns, range};
 
 use crate::call::{CallHandle, Done, launch};
 use crate::handle::{boxed, derive, free, get};
@@ -12,7 +13,7 @@ use crate::result::ResultHandle;
 use crate::scan::ScanHandle;
 use crate::value::{Pair, ScanRange, Slice, copy_keys, copy_pairs, copy_text};
 
-/// A client for transactions; may be used from any thread.
+/// A database; may be used from any thread.
 pub struct TxnsHandle(pub(crate) Txns);
 
 /// Frees the handle; calls in flight continue.
@@ -65,31 +66,6 @@ pub unsafe extern "C" fn ferrite_txns_close(txns: *const TxnsHandle) {
     }
 }
 
-/// Connects to a cluster. `endpoints` are comma-separated PD addresses. `options` is NULL or a comma-separated list of
-/// `name=value`: `deadline` (per call, such as `500ms`; default 5s), `keyspace`, `keyspace-id`, `batch-commands`, `connections`,
-/// `retry-undetermined`, `answer-bytes-max`; for TLS `ca`, `cert` and `key`, each the path of a PEM file or PEM text. Get the
-/// client from the result with `ferrite_result_take_txns`.
-///
-/// # Safety
-/// The rules at the top of this header apply.
-#[unsafe(no_mangle)]
-pub unsafe extern "C" fn ferrite_txns_connect(
-    endpoints: *const c_char,
-    options: *const c_char,
-    done: Done,
-    user: *mut c_void,
-    call: *mut *mut CallHandle,
-) {
-    // SAFETY: the caller follows the rules at the top of the header.
-    unsafe {
-        let texts = copy_text(endpoints).and_then(|endpoints| Ok((endpoints, copy_text(options)?)));
-        launch(done, user, call, || async move {
-            let (endpoints, options) = texts?;
-            Txns::connect(endpoints, options).await
-        })
-    }
-}
-
 /// Returns a handle to the same client with a different deadline per call, also in its transactions. It must be freed separately.
 ///
 /// # Safety
@@ -106,8 +82,7 @@ pub unsafe extern "C" fn ferrite_txns_with_deadline(txns: *const TxnsHandle, mil
 
 /// Creates a transaction: `ferrite_result_take_txn`. It begins with its first read, lock or commit. `options` is NULL or a
 /// comma-separated list of `name=value`: `pessimistic`, `lock-wait` (`no`, `deadline`, or a time as `50ms`), `async-commit`,
-/// `one-phase`, `causal`, `deadline`, `serializable`. In a pessimistic transaction, use `ferrite_txn_get_for_update` to read keys
-/// that you will write.
+/// `one-phase`, `causal`, `deadline`, `serializable` (default: that of the database).
 ///
 /// # Safety
 /// The rules at the top of this header apply.
@@ -144,45 +119,6 @@ pub unsafe extern "C" fn ferrite_txns_timestamp(
     unsafe { launch(done, user, call, || get(txns).0.timestamp()) }
 }
 
-/// Resolves old locks and advances the GC safe point to `safe_point`. `ferrite_result_number` returns the resulting safe point.
-///
-/// # Safety
-/// The rules at the top of this header apply.
-#[unsafe(no_mangle)]
-pub unsafe extern "C" fn ferrite_txns_gc(
-    txns: *const TxnsHandle,
-    safe_point: u64,
-    done: Done,
-    user: *mut c_void,
-    call: *mut *mut CallHandle,
-) {
-    // SAFETY: the caller follows the rules at the top of the header.
-    unsafe { launch(done, user, call, || get(txns).0.gc(safe_point)) }
-}
-
-/// Resolves the locks in [`start`, `end`) of transactions that started at or before `ts`. `ferrite_result_number` returns the
-/// number of locks.
-///
-/// # Safety
-/// The rules at the top of this header apply.
-#[unsafe(no_mangle)]
-pub unsafe extern "C" fn ferrite_txns_resolve_locks(
-    txns: *const TxnsHandle,
-    start: Slice,
-    end: Slice,
-    ts: u64,
-    done: Done,
-    user: *mut c_void,
-    call: *mut *mut CallHandle,
-) {
-    // SAFETY: the caller follows the rules at the top of the header.
-    unsafe {
-        launch(done, user, call, || {
-            get(txns).0.resolve_locks(range(start.copy(), end.copy()), ts)
-        })
-    }
-}
-
 /// Returns the client's metrics in the Prometheus text format: `ferrite_result_value`. Returns NULL only if `txns` is NULL.
 ///
 /// # Safety
@@ -209,8 +145,8 @@ pub enum ReadFromCode {
     Stale = 2,
 }
 
-/// Creates a snapshot at `ts`, a timestamp from `ferrite_txns_timestamp`. With 0, the first read gets the timestamp. `UINT64_MAX`
-/// reads the latest version of each key, which is not consistent across keys.
+/// Creates a snapshot at `ts`, a timestamp from `ferrite_txns_timestamp`. With 0, the first read gets the timestamp. A read at a
+/// timestamp from the future is rejected.
 ///
 /// # Safety
 /// `txns` must be NULL or not freed yet.
@@ -325,8 +261,7 @@ pub unsafe extern "C" fn ferrite_txn_start(txn: *const TxnHandle, done: Done, us
     unsafe { launch(done, user, call, || get(txn).0.start_ts()) }
 }
 
-/// Reads a key: `ferrite_result_value`. In a pessimistic transaction, use `ferrite_txn_get_for_update` to read keys that you will
-/// write. Until the key is locked, this returns its value at the start timestamp, and a newer value causes no conflict.
+/// Reads a key: `ferrite_result_value`.
 ///
 /// # Safety
 /// The rules at the top of this header apply.
@@ -410,7 +345,11 @@ pub unsafe extern "C" fn ferrite_txn_put(
     call: *mut *mut CallHandle,
 ) {
     // SAFETY: the caller follows the rules at the top of the header.
-    unsafe { launch(done, user, call, || write(get(txn), |txn| txn.put(key.copy(), value.copy()))) }
+    unsafe {
+        launch(done, user, call, || {
+            write(get(txn), |txn| txn.put(key.copy(), value.copy(), Expiry::Never))
+        })
+    }
 }
 
 /// Sets many keys.
@@ -553,8 +492,7 @@ pub unsafe extern "C" fn ferrite_txn_rollback_to(
 
 /// Commits. `ferrite_result_number` returns the commit timestamp, unless there were no writes. A started commit continues if the
 /// call is cancelled. After `FERRITE_CLASS_UNDETERMINED` the outcome is unknown. After any other error, the transaction is not
-/// committed. The commit waits for the earlier calls. It fails if one of their writes or locks was cancelled or failed, unless that
-/// was a rejection which the program had already seen with `ferrite_result_class`.
+/// committed. It fails if one of the transaction's calls is in flight, or if a write has failed and no savepoint has undone it.
 ///
 /// # Safety
 /// The rules at the top of this header apply.
@@ -576,8 +514,8 @@ pub unsafe extern "C" fn ferrite_txn_rollback(txn: *const TxnHandle, done: Done,
 
 /// Starts a write. If `start` unwinds because an argument is NULL, the write is lost and the commit fails.
 pub(crate) fn write<F>(txn: &TxnHandle, start: impl FnOnce(&Txn) -> F) -> F {
-    let announced = txn.0.announce();
-    let work = start(&txn.0);
-    announced.inspect(Receipt::acknowledge);
-    work
+    std::panic::catch_unwind(AssertUnwindSafe(|| start(&txn.0))).unwrap_or_else(|panic| {
+        txn.0.fail_write("an argument is NULL".into());
+        std::panic::resume_unwind(panic)
+    })
 }

@@ -28,8 +28,8 @@ pub struct ScanRange {
     pub start: Slice,
     /// The first key after the range; empty for no bound.
     pub end: Slice,
-    /// The maximum number of pairs; 0 for all.
-    pub limit: u64,
+    /// The maximum number of pairs; NULL for all.
+    pub limit: *const u64,
     /// Scans in descending key order.
     pub reverse: bool,
     /// Returns keys with empty values.
@@ -55,7 +55,7 @@ pub unsafe extern "C" fn ferrite_prefix_range(prefix: Slice, end: *mut u8) -> Sc
             data: end,
             len: bound.len(),
         },
-        limit: 0,
+        limit: std::ptr::null(),
         reverse: false,
         keys_only: false,
     }
@@ -96,9 +96,9 @@ impl ScanRange {
         assert!(!range.is_null(), "the range is NULL");
         // SAFETY: the pointer is not null, and the caller guarantees that it is valid.
         let range = unsafe { *range };
-        // SAFETY: the caller guarantees that both bounds are readable.
-        let (start, end) = unsafe { (range.start.copy(), range.end.copy()) };
-        ScanRequest::new(start, end, range.limit, range.reverse, range.keys_only)
+        // SAFETY: the caller guarantees that the bounds and the limit are readable.
+        let (start, end, limit) = unsafe { (range.start.copy(), range.end.copy(), range.limit.as_ref()) };
+        ScanRequest::new(start, end, limit.copied().unwrap_or(u64::MAX), range.reverse, range.keys_only)
     }
 }
 

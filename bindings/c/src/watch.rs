@@ -39,11 +39,14 @@ pub struct ChangeParts {
     /// True if the watch has the option `old-values` and the key had a value, which is then in `old_value`.
     pub has_old_value: bool,
     pub old_value: Slice,
+    /// When the change was committed; in a snapshot, when the value was.
     pub commit_ts: u64,
     /// Identifies the transaction.
     pub start_ts: u64,
-    /// When the value expires, in seconds since the Unix epoch; 0 for never.
-    pub expires_at: u64,
+    /// When the value expires, in milliseconds since the Unix epoch; 0 for never.
+    pub expires_at_ms: u64,
+    /// True for the delete of a key that had expired.
+    pub is_expiry: bool,
 }
 
 impl ChangeParts {
@@ -60,15 +63,16 @@ impl ChangeParts {
             value: Slice::of(&change.value),
             has_old_value: change.old_value.is_some(),
             old_value: Slice::of(change.old_value.as_deref().unwrap_or_default()),
-            commit_ts: change.commit_ts.0,
+            commit_ts: change.value_ts.0,
             start_ts: change.start_ts.0,
-            expires_at: change.expires_at.unwrap_or(0),
+            expires_at_ms: change.expires_at_ms().unwrap_or(0),
+            is_expiry: change.is_expiry,
         }
     }
 }
 
 /// Watches the keys from `start` inclusive to `end` exclusive (empty: no bound): `ferrite_result_take_watch`. `options` is NULL
-/// or a comma-separated list of `name=value`: `after` (a checkpoint; default now), `snapshot`, `old-values`, `progress-interval`
+/// or a comma-separated list of `name=value`: `after` (a checkpoint or a timestamp; default now), `snapshot`, `old-values`, `progress-interval`
 /// (default 5s), `buffer-bytes-max` (default 64 MiB), `split-transactions`, `skip-erased`, `name`. With `match=prefix` or
 /// `match=key`, `start` is a prefix or the only key, and `end` must be empty.
 ///
@@ -116,9 +120,10 @@ pub unsafe extern "C" fn ferrite_raw_watch(
     }
 }
 
-/// Waits for the next batch, without a deadline: `ferrite_result_changes`, `ferrite_result_is_snapshot`, and
-/// `ferrite_result_number` for its checkpoint. Batches have whole transactions in commit order, without gaps or duplicates. One
-/// without changes reports progress. A cancelled call loses nothing, and any other error ends the watch.
+/// Waits for the next batch, without a deadline: `ferrite_result_changes`, `ferrite_result_is_snapshot`,
+/// `ferrite_result_checkpoint`, and `ferrite_result_number` for the checkpoint's timestamp. Batches have whole transactions in
+/// commit order, without gaps or duplicates. One without changes reports progress. A cancelled call loses nothing, and any other
+/// error ends the watch.
 ///
 /// # Safety
 /// The rules at the top of this header apply.
@@ -133,14 +138,14 @@ pub unsafe extern "C" fn ferrite_watch_next(
     unsafe { launch(done, user, call, || get(watch).0.next(None)) }
 }
 
-/// Returns the checkpoint before the first batch: the start timestamp, or 0 if a snapshot comes first or `watch` is NULL.
+/// Returns the timestamp at which the watch starts, or 0 if a snapshot comes first or `watch` is NULL.
 ///
 /// # Safety
 /// `watch` must be NULL or not freed yet.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ferrite_watch_start(watch: *const WatchHandle) -> u64 {
     // SAFETY: guaranteed by the caller.
-    unsafe { watch.as_ref() }.map_or(0, |watch| watch.0.start())
+    unsafe { watch.as_ref() }.map_or(0, |watch| watch.0.start().ts.0)
 }
 
 /// Ends and frees the watch. A read in flight fails with `FERRITE_CLASS_CLOSED`.

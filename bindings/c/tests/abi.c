@@ -143,13 +143,13 @@ static void raw_calls(ferrite_raw *raw) {
     ferrite_bytes keys[] = {text("k2"), text("none"), text("k1")};
     pairs_are(RUN(ferrite_raw_batch_get, raw, keys, 3), 2, (const char *[]){"k1", "k2"}, (const char *[]){"1", "2"});
 
-    ferrite_range range = {text("k"), text("l"), 0, false, false};
+    ferrite_range range = {text("k"), text("l"), NULL, false, false};
     ferrite_scan *scan = ferrite_raw_scan(raw, &range);
     pairs_are(RUN(ferrite_scan_next, scan, 2), 2, (const char *[]){"k1", "k2"}, (const char *[]){"1", "2"});
     pairs_are(RUN(ferrite_scan_next, scan, 0), 1, (const char *[]){"k3"}, (const char *[]){"3"});
     pairs_are(RUN(ferrite_scan_next, scan, 0), 0, NULL, NULL);
     ferrite_scan_free(scan);
-    range.limit = 2;
+    range.limit = &(uint64_t){2};
     range.reverse = range.keys_only = true;
     scan = ferrite_raw_scan(raw, &range);
     pairs_are(RUN(ferrite_scan_next, scan, 0), 2, (const char *[]){"k3", "k2"}, (const char *[]){"", ""});
@@ -224,6 +224,7 @@ static void transactions(ferrite_txns *txns) {
     value_is(RUN(ferrite_txn_get, txn, text("t2")), NULL);
     done(RUN(ferrite_txn_rollback_to, txn, savepoint));
     fails(RUN(ferrite_txn_rollback_to, txn, savepoint + 1), FERRITE_CLASS_CONFIGURATION);
+    done(RUN(ferrite_txn_rollback_to, txn, savepoint));
     value_is(RUN(ferrite_txn_get, txn, text("t2")), "2");
     uint64_t committed = number(RUN(ferrite_txn_commit, txn));
     fails(RUN(ferrite_txn_get, txn, text("t1")), FERRITE_CLASS_CLOSED);
@@ -234,7 +235,7 @@ static void transactions(ferrite_txns *txns) {
     value_is(RUN(ferrite_snapshot_get, now, text("t3")), "3");
     value_is(RUN(ferrite_snapshot_get, before, text("t3")), NULL);
     pairs_are(RUN(ferrite_snapshot_batch_get, now, keys, 2), 2, (const char *[]){"t1", "t2"}, (const char *[]){"1", "2"});
-    ferrite_range range = {text("t2"), text("t9"), 0, false, false};
+    ferrite_range range = {text("t2"), text("t9"), NULL, false, false};
     ferrite_scan *scan = ferrite_snapshot_scan(now, &range);
     pairs_are(RUN(ferrite_scan_next, scan, 0), 2, (const char *[]){"t2", "t3"}, (const char *[]){"2", "3"});
     ferrite_scan_free(scan);
@@ -274,17 +275,13 @@ static void transactions(ferrite_txns *txns) {
     done(RUN(ferrite_txn_put, waiter, text("t1"), text("waiter")));
     ferrite_txn_free(holder);
     ferrite_txn_free(waiter);
-
-    uint64_t ts = number(RUN(ferrite_txns_timestamp, txns));
-    number(RUN(ferrite_txns_resolve_locks, txns, text("t"), text("u"), ts));
-    CHECK(number(RUN(ferrite_txns_gc, txns, committed)) >= committed);
 }
 
 static void faults(const char *endpoint) {
     fails(RUN(ferrite_raw_connect, "not an address", NULL), FERRITE_CLASS_CONFIGURATION);
     fails(RUN(ferrite_raw_connect, NULL, NULL), FERRITE_CLASS_CONFIGURATION);
     fails(RUN(ferrite_raw_connect, endpoint, "speed=high"), FERRITE_CLASS_CONFIGURATION);
-    fails(RUN(ferrite_txns_connect, endpoint, "deadline=\xff"), FERRITE_CLASS_CONFIGURATION);
+    fails(RUN(ferrite_open, endpoint, "deadline=\xff"), FERRITE_CLASS_CONFIGURATION);
     /* A NULL handle causes an error, not a crash. */
     fails(RUN(ferrite_raw_get, NULL, text("k")), FERRITE_CLASS_INTERNAL);
     CHECK(ferrite_raw_scan(NULL, NULL) == NULL && ferrite_txns_snapshot(NULL, 1) == NULL);
@@ -297,21 +294,19 @@ static void faults(const char *endpoint) {
     ferrite_call_cancel(NULL);
     CHECK(strcmp(ferrite_class_name(FERRITE_CLASS_CONFLICT), "conflict") == 0);
     CHECK(strcmp(ferrite_class_name(99), "unknown") == 0);
-    CHECK(ferrite_abi_version() == 9);
+    CHECK(ferrite_abi_version() == 10);
 }
 
-/* A commit succeeds without a rejected write only if the program has looked at its error. */
+/* Looking at the error of a write does not let the transaction commit without it. */
 static void rejections(ferrite_txns *txns) {
-    for (int is_seen = 0; is_seen < 2; is_seen++) {
-        ferrite_txn *txn = begin(txns, "pessimistic");
-        done(RUN(ferrite_txn_put, txn, text("half"), text("")));
-        ferrite_result *rejected = RUN(ferrite_txn_insert, txn, text("half"), text(""));
-        CHECK(!is_seen || ferrite_result_class(rejected) == FERRITE_CLASS_EXISTS);
-        ferrite_result_free(rejected);
-        ferrite_result *committed = RUN(ferrite_txn_commit, txn);
-        is_seen ? done(committed) : fails(committed, FERRITE_CLASS_EXISTS);
-        ferrite_txn_free(txn);
-    }
+    ferrite_txn *txn = begin(txns, "pessimistic");
+    done(RUN(ferrite_txn_put, txn, text("half"), text("")));
+    fails(RUN(ferrite_txn_insert, txn, text("half"), text("")), FERRITE_CLASS_EXISTS);
+    ferrite_result *committed = RUN(ferrite_txn_commit, txn);
+    CHECK(ferrite_result_class(committed) != FERRITE_CLASS_OK);
+    ferrite_result_free(committed);
+    ferrite_txn_free(txn);
+    value_is(RUN(ferrite_txns_get, txns, text("half")), NULL);
     uint8_t end[2];
     CHECK(equal(ferrite_prefix_range(text("a\xff"), end).end, "b") && ferrite_prefix_range(text("\xff\xff"), end).end.len == 0);
     CHECK(!ferrite_is_library_thread());
@@ -348,10 +343,13 @@ static void runs(ferrite_txns *txns) {
     result = RUN(ferrite_txns_apply, txns, &check, 1, NULL, 0);
     const ferrite_entry *current = ferrite_result_entries(result, &count);
     CHECK(ferrite_result_failed_check(result, &index) && index == 0 && !ferrite_result_number(result, NULL));
-    CHECK(count == 1 && equal(current->value, "function") && current->commit_ts == committed && current->expires_at == 0);
+    CHECK(count == 1 && equal(current->value, "function") && current->commit_ts == committed && current->expires_at_ms == 0);
+    fails(result, FERRITE_CLASS_CHECK_FAILED);
+    result = RUN(ferrite_txns_try_apply, txns, &check, 1, NULL, 0);
+    CHECK(ferrite_result_failed_check(result, NULL));
     done(result);
 
-    ferrite_mutation invalid[] = {{.kind = 99}, {.key = text("run"), .ttl_ms = 1, .expires_at = 1}};
+    ferrite_mutation invalid[] = {{.kind = 99}, {.key = text("run"), .ttl_ms = 1, .expires_at_ms = 1}};
     fails(RUN(ferrite_txns_apply, txns, NULL, 0, &invalid[0], 1), FERRITE_CLASS_CONFIGURATION);
     fails(RUN(ferrite_txns_apply, txns, NULL, 0, &invalid[1], 1), FERRITE_CLASS_CONFIGURATION);
     fails(ferrite_txns_run(txns, NULL, NULL, NULL), FERRITE_CLASS_CONFIGURATION);
@@ -417,7 +415,7 @@ int main(int argc, char **argv) {
     fails(RUN(ferrite_raw_get, raw, text("k")), FERRITE_CLASS_CLOSED);
     ferrite_raw_free(raw);
 
-    connected = RUN(ferrite_txns_connect, argv[1], "deadline=10s,keyspace=DEFAULT");
+    connected = RUN(ferrite_open, argv[1], "deadline=10s,keyspace=DEFAULT");
     ferrite_txns *txns = ferrite_result_take_txns(connected);
     CHECK(txns != NULL);
     done(connected);
@@ -429,14 +427,9 @@ int main(int argc, char **argv) {
     fails(RUN(ferrite_txns_timestamp, same), FERRITE_CLASS_CLOSED);
     ferrite_txns_free(same);
     told(ferrite_txns_metrics(txns), "ferrite_client_requests_total{command=\"kv_prewrite\",outcome=\"ok\"} ");
+    tuples(txns);
+    call_in_flight(txns);
     ferrite_txns_free(txns);
-
-    connected = RUN(ferrite_open, argv[1], "deadline=10s,keyspace=DEFAULT");
-    ferrite_txns *db = ferrite_result_take_txns(connected);
-    done(connected);
-    tuples(db);
-    call_in_flight(db);
-    ferrite_txns_free(db);
     faults(argv[1]);
     puts("all as it should be");
     return 0;

@@ -141,7 +141,7 @@ static void *transact(void *request) {
 
 int main(int count, char *arguments[]) {
     ferrite_call *call;
-    ferrite_txns_connect(arguments[count - 1], "keyspace=DEFAULT,deadline=60s", NULL, NULL, &call);
+    ferrite_open(arguments[count - 1], "keyspace=DEFAULT,deadline=60s", NULL, NULL, &call);
     ferrite_result *connected = result_of(call);
     txns = ferrite_result_take_txns(connected);
     if (txns == NULL) {

@@ -206,6 +206,8 @@ static void end(struct operation *operation) {
     pthread_cond_broadcast(&idle);
 }
 
+static void print_failed_check(const ferrite_result *result);
+
 static void tell_failure(struct operation *operation, ferrite_result *result) {
     const char *message = ferrite_result_message(result), *hint = ferrite_result_hint(result);
     printf("%s error class=%s retryable=%s hint=", operation->id, ferrite_class_name(ferrite_result_class(result)),
@@ -216,6 +218,10 @@ static void tell_failure(struct operation *operation, ferrite_result *result) {
     if (ferrite_result_token(result) != NULL) {
         printf(" token=%s", ferrite_result_token(result));
     }
+    if (ferrite_result_reason(result) != NULL) {
+        printf(" reason=%s", ferrite_result_reason(result));
+    }
+    print_failed_check(result);
     printf("\n");
     fflush(stdout);
 }
@@ -236,18 +242,22 @@ static size_t print_entries(FILE *to, const ferrite_result *result, size_t befor
     const ferrite_entry *entries = ferrite_result_entries(result, &count);
     for (size_t at = 0; at < count; at++) {
         tell_pairs(to, &(ferrite_pair){entries[at].key, entries[at].value}, 1, before + at);
-        fprintf(to, ":%llu:%llu", (unsigned long long)entries[at].commit_ts, (unsigned long long)entries[at].expires_at);
+        fprintf(to, ":%llu:%llu", (unsigned long long)entries[at].commit_ts, (unsigned long long)entries[at].expires_at_ms);
     }
     return count;
 }
 
-static void print_applied(const ferrite_result *result) {
-    size_t index, count;
+static void print_failed_check(const ferrite_result *result) {
+    size_t index;
     if (ferrite_result_failed_check(result, &index)) {
         printf(" failed=%zu entries=", index);
         print_entries(stdout, result, 0);
-        return;
     }
+}
+
+static void print_applied(const ferrite_result *result) {
+    size_t count;
+    print_failed_check(result);
     const int64_t *counters = ferrite_result_counters(result, &count);
     printf(" counters=");
     for (size_t at = 0; at < count; at++) {
@@ -255,11 +265,15 @@ static void print_applied(const ferrite_result *result) {
     }
 }
 
+static const char *checkpoint_of(const ferrite_result *result) {
+    return ferrite_result_checkpoint(result) == NULL ? "" : ferrite_result_checkpoint(result);
+}
+
 static void print_changes(const ferrite_result *result) {
     static const char *const kinds[] = {"put", "delete", "delete_range", "ingest"};
     size_t count;
     const ferrite_change *changes = ferrite_result_changes(result, &count);
-    printf(" snapshot=%s changes=", ferrite_result_is_snapshot(result) ? "true" : "false");
+    printf(" checkpoint=%s snapshot=%s changes=", checkpoint_of(result), ferrite_result_is_snapshot(result) ? "true" : "false");
     for (const ferrite_change *change = changes; change < changes + count; change++) {
         printf("%s%s", change == changes ? "" : ",", kinds[change->kind]);
         ferrite_bytes fields[] = {change->key, change->end_key, change->value, change->old_value};
@@ -267,11 +281,8 @@ static void print_changes(const ferrite_result *result) {
             printf(":");
             hex(stdout, fields[at]);
         }
-        printf("%s:%llu:%llu:%llu", change->has_old_value ? "" : "-", (unsigned long long)change->commit_ts,
-               (unsigned long long)change->start_ts, (unsigned long long)change->expires_at);
-        size_t index = (size_t)(change - changes);
-        printf(":%llu:%d:%llu", (unsigned long long)ferrite_result_expires_at_ms(result, index),
-               ferrite_result_is_expiry(result, index), (unsigned long long)ferrite_result_value_ts(result, index));
+        printf("%s:%llu:%llu:%llu:%d", change->has_old_value ? "" : "-", (unsigned long long)change->commit_ts,
+               (unsigned long long)change->start_ts, (unsigned long long)change->expires_at_ms, change->is_expiry);
     }
 }
 
@@ -304,7 +315,7 @@ static void tell(struct operation *operation, ferrite_result *result) {
     } else if (ferrite_result_checksum(result, &checksum)) {
         printf(" number=%llu", (unsigned long long)checksum.pairs);
     } else if (operation->is_expiry) {
-        printf(" number=%llu", (unsigned long long)ferrite_result_expires_at_ms(result, 0));
+        printf(" number=%llu", (unsigned long long)ferrite_result_entries(result, NULL)->expires_at_ms);
     } else if (operation->is_ttl) {
         switch (ferrite_result_ttl(result, &told)) {
             case FERRITE_TTL_KIND_MISSING: printf(" ttl=missing"); break;
@@ -375,7 +386,7 @@ static void done(void *user, ferrite_result *result) {
         held->watch = ferrite_result_take_watch(result);
         held->lease = ferrite_result_take_lease(result);
         uint64_t first = held->lease != NULL ? ferrite_lease_token(held->lease) : ferrite_watch_start(held->watch);
-        say(operation->id, "ok number=%llu", (unsigned long long)first);
+        say(operation->id, "ok number=%llu checkpoint=%s", (unsigned long long)first, checkpoint_of(result));
     } else {
         tell(operation, result);
     }
@@ -452,12 +463,64 @@ static bool start_snapshot(struct operation *o, const ferrite_snapshot *snapshot
         ferrite_snapshot_batch_get(snapshot, with->keys, with->key_count, done, o, &o->call);
     } else if (strcmp(verb, "get_entry") == 0 || o->is_expiry) {
         ferrite_snapshot_get_entry(snapshot, with->key, done, o, &o->call);
+    } else if (strcmp(verb, "stale_time") == 0) {
+        ferrite_snapshot_stale_time(snapshot, done, o, &o->call);
     } else if (strcmp(verb, "batch_get_entries") == 0) {
         ferrite_snapshot_batch_get_entries(snapshot, with->keys, with->key_count, done, o, &o->call);
     } else {
         return false;
     }
     return true;
+}
+
+static bool start_database(struct operation *o, const ferrite_txns *txns, const char *verb, const struct line *line,
+                           const struct arguments *with) {
+    if (strcmp(verb, "get") == 0) {
+        ferrite_txns_get(txns, with->key, done, o, &o->call);
+    } else if (strcmp(verb, "batch_get") == 0) {
+        ferrite_txns_batch_get(txns, with->keys, with->key_count, done, o, &o->call);
+    } else if (strcmp(verb, "get_entry") == 0 || o->is_expiry) {
+        ferrite_txns_get_entry(txns, with->key, done, o, &o->call);
+    } else if (strcmp(verb, "put") == 0 && get(line, "expires_at") == NULL) {
+        ferrite_txns_put(txns, with->key, with->value, number(line, "ttl_ms"), done, o, &o->call);
+    } else if (strncmp(verb, "put", 3) == 0) {
+        ferrite_mutation put = {.key = with->key, .value = with->value, .expires_at_ms = number(line, "expires_at")};
+        put.kind = strcmp(verb, "put") == 0 ? FERRITE_MUTATION_KIND_PUT : FERRITE_MUTATION_KIND_PUT_KEEPING_TTL;
+        ferrite_txns_apply(txns, NULL, 0, &put, 1, done, o, &o->call);
+    } else if (strcmp(verb, "delete") == 0) {
+        ferrite_txns_delete(txns, with->key, done, o, &o->call);
+    } else if (strcmp(verb, "lock") == 0) {
+        ferrite_txns_lock(txns, with->key, with->value, get(line, "options"), done, o, &o->call);
+    } else if (strcmp(verb, "holder") == 0) {
+        ferrite_txns_holder(txns, with->key, done, o, &o->call);
+    } else if (strcmp(verb, "begin") == 0) {
+        ferrite_txns_begin(txns, get(line, "options"), done, o, &o->call);
+    } else if (strcmp(verb, "outcome") == 0) {
+        ferrite_txns_outcome(txns, get(line, "token"), done, o, &o->call);
+    } else if (strcmp(verb, "timestamp") == 0) {
+        ferrite_txns_timestamp(txns, done, o, &o->call);
+    } else {
+        return false;
+    }
+    return true;
+}
+
+/* Returns the range of a request, whose bounds the caller drops. */
+static ferrite_range range_of(const struct line *line) {
+    if (get(line, "prefix") == NULL) {
+        return (ferrite_range){.start = bytes(line, "start"), .end = bytes(line, "end")};
+    }
+    ferrite_bytes prefix = bytes(line, "prefix");
+    if (!flag(line, "tuple")) {
+        return ferrite_prefix_range(prefix, must(malloc(prefix.len + 1)));
+    }
+    ferrite_tuple *tuple = must(ferrite_tuple_unpack(prefix));
+    ferrite_range range = ferrite_tuple_range(tuple);
+    range.start.data = memcpy(must(malloc(range.start.len)), range.start.data, range.start.len);
+    range.end.data = memcpy(must(malloc(range.end.len)), range.end.data, range.end.len);
+    ferrite_tuple_free(tuple);
+    drop(prefix);
+    return range;
 }
 
 static bool start_txn(struct operation *o, const ferrite_txn *txn, const char *verb, const struct line *line, const struct arguments *with) {
@@ -472,19 +535,17 @@ static bool start_txn(struct operation *o, const ferrite_txn *txn, const char *v
     } else if (strcmp(verb, "get_entry") == 0 || o->is_expiry) {
         ferrite_txn_get_entry(txn, with->key, done, o, &o->call);
     } else if (strcmp(verb, "delete_range") == 0) {
-        ferrite_txn_delete_range(txn, with->start, with->end, done, o, &o->call);
+        ferrite_range range = range_of(line);
+        ferrite_txn_delete_range(txn, range.start, range.end, done, o, &o->call);
+        drop(range.start), drop(range.end);
     } else if (strcmp(verb, "guard") == 0) {
         ferrite_txn_guard(txn, find(get(line, "lease"))->lease, done, o, &o->call);
     } else if (strcmp(verb, "put_keeping_ttl") == 0) {
         ferrite_txn_put_keeping_ttl(txn, with->key, with->value, done, o, &o->call);
-    } else if (flag(line, "exact") && get(line, "ttl_ms") != NULL) {
-        ferrite_txn_put_with_ttl_ms(txn, with->key, with->value, number(line, "ttl_ms"), done, o, &o->call);
-    } else if (flag(line, "exact")) {
-        ferrite_txn_put_until_ms(txn, with->key, with->value, number(line, "expires_at"), done, o, &o->call);
     } else if (strcmp(verb, "put") == 0 && get(line, "ttl_ms") != NULL) {
         ferrite_txn_put_with_ttl(txn, with->key, with->value, number(line, "ttl_ms"), done, o, &o->call);
     } else if (strcmp(verb, "put") == 0 && get(line, "expires_at") != NULL) {
-        ferrite_txn_put_until(txn, with->key, with->value, number(line, "expires_at"), done, o, &o->call);
+        ferrite_txn_put_until_ms(txn, with->key, with->value, number(line, "expires_at"), done, o, &o->call);
     } else if (strcmp(verb, "put") == 0) {
         ferrite_txn_put(txn, with->key, with->value, done, o, &o->call);
     } else if (strcmp(verb, "batch_put") == 0) {
@@ -511,10 +572,11 @@ static bool start_txn(struct operation *o, const ferrite_txn *txn, const char *v
     return true;
 }
 
-/* Starts a call on a raw client, snapshot or transaction. */
+/* Starts a call on a raw client, database, snapshot or transaction. */
 static bool start_on(struct operation *operation, const struct held *on, const char *verb, const struct line *line) {
     struct arguments with = arguments_of(line);
     bool known = on->raw        ? start_raw(operation, on->raw, verb, line, &with)
+                 : on->txns     ? start_database(operation, on->txns, verb, line, &with)
                  : on->snapshot ? start_snapshot(operation, on->snapshot, verb, &with)
                                 : start_txn(operation, on->txn, verb, line, &with);
     drop_all(&with);
@@ -522,14 +584,14 @@ static bool start_on(struct operation *operation, const struct held *on, const c
 }
 
 static void start_scan(struct operation *operation, const struct held *on, const struct line *line) {
-    ferrite_range range = {bytes(line, "start"), bytes(line, "end"), number(line, "limit"), flag(line, "reverse"), flag(line, "keys_only")};
-    if (get(line, "prefix") != NULL) {
-        drop(range.start), drop(range.end);
-        range.start = bytes(line, "prefix");
-        range.end = ferrite_prefix_range(range.start, must(malloc(range.start.len + 1))).end;
-    }
+    ferrite_range range = range_of(line);
+    uint64_t limit = number(line, "limit");
+    range.limit = get(line, "limit") == NULL ? NULL : &limit;
+    range.reverse = flag(line, "reverse");
+    range.keys_only = flag(line, "keys_only");
     operation->scan = operation->has_entries ? ferrite_snapshot_scan_entries(on->snapshot, &range)
                       : on->raw              ? ferrite_raw_scan(on->raw, &range)
+                      : on->txns             ? ferrite_txns_scan(on->txns, &range)
                       : on->snapshot         ? ferrite_snapshot_scan(on->snapshot, &range)
                                              : ferrite_txn_scan(on->txn, &range);
     operation->stop = number(line, "stop");
@@ -598,8 +660,7 @@ static void start_apply(struct operation *operation, const ferrite_txns *txns, c
         mutations[at].value = next_bytes(&mutation_text);
         mutations[at].operand = (int64_t)next_number(&mutation_text);
         mutations[at].ttl_ms = next_number(&mutation_text);
-        mutations[at].expires_at = next_number(&mutation_text);
-        mutations[at].kind |= next_number(&mutation_text) ? FERRITE_MUTATION_EXACT : 0;
+        mutations[at].expires_at_ms = next_number(&mutation_text);
     }
     const struct held *guarding = find(get(line, "lease"));
     if (guarding != NULL) {
@@ -607,7 +668,8 @@ static void start_apply(struct operation *operation, const ferrite_txns *txns, c
     }
     operation->is_apply = true;
     size_t all_checks = check_count + (guarding != NULL);
-    ferrite_txns_apply(txns, checks, all_checks, mutations, mutation_count, done, operation, &operation->call);
+    auto apply = strcmp(line->operation, "txns.apply") == 0 ? ferrite_txns_apply : ferrite_txns_try_apply;
+    apply(txns, checks, all_checks, mutations, mutation_count, done, operation, &operation->call);
     for (size_t at = 0; at < check_count; at++) {
         drop(checks[at].key), drop(checks[at].value);
     }
@@ -624,7 +686,7 @@ struct run {
     ferrite_bytes key;
     char options[128], value[24];
     uint64_t conflicts, calls;
-    bool then_fails, then_commits;
+    bool then_fails, then_commits, then_runs;
     /* The error of the function's last call. */
     ferrite_result *error;
     ferrite_call *call;
@@ -670,6 +732,10 @@ static bool increment(void *user, const ferrite_txn *txn) {
     if (!succeeded(run, NULL) || run->then_fails) {
         return false;
     }
+    if (run->then_runs) {
+        run->error = ferrite_txns_run(run->txns, NULL, increment, run);
+        return false;
+    }
     if (run->then_commits) {
         ferrite_txn_commit(txn, NULL, NULL, &run->call);
         return succeeded(run, NULL);
@@ -710,6 +776,7 @@ static bool start_run(struct operation *operation, const ferrite_txns *txns, con
     run->conflicts = number(line, "conflicts");
     run->then_fails = then != NULL && strcmp(then, "fail") == 0;
     run->then_commits = then != NULL && strcmp(then, "commit") == 0;
+    run->then_runs = then != NULL && strcmp(then, "run") == 0;
     snprintf(run->options, sizeof run->options, "%s", options == NULL ? "" : options);
     pthread_t thread;
     return pthread_create(&thread, NULL, serve_run, run) == 0 && pthread_detach(thread) == 0;
@@ -730,7 +797,7 @@ static bool start(struct operation *operation, const struct line *line) {
     if (strcmp(line->operation, "raw.connect") == 0) {
         ferrite_raw_connect(get(line, "endpoints"), get(line, "options"), done, operation, &operation->call);
     } else if (strcmp(line->operation, "txns.connect") == 0) {
-        ferrite_txns_connect(get(line, "endpoints"), get(line, "options"), done, operation, &operation->call);
+        ferrite_open(get(line, "endpoints"), get(line, "options"), done, operation, &operation->call);
     } else if (on == NULL) {
         return false;
     } else if (strcmp(dot, ".scan") == 0 || strcmp(dot, ".scan_entries") == 0) {
@@ -744,34 +811,12 @@ static bool start(struct operation *operation, const struct line *line) {
         ferrite_lease_lost(on->lease, done, operation, &operation->call);
     } else if (strcmp(dot, ".release") == 0) {
         ferrite_lease_release(on->lease, done, operation, &operation->call);
-    } else if (on->txns == NULL) {
-        return start_on(operation, on, dot + 1, line);
-    } else if (strcmp(dot, ".begin") == 0) {
-        ferrite_txns_begin(on->txns, get(line, "options"), done, operation, &operation->call);
     } else if (strcmp(dot, ".run") == 0) {
         return start_run(operation, on->txns, line);
-    } else if (strcmp(dot, ".apply") == 0) {
+    } else if (strstr(dot, "apply") != NULL) {
         start_apply(operation, on->txns, line);
-    } else if (strcmp(dot, ".lock") == 0) {
-        ferrite_bytes key = bytes(line, "key"), value = bytes(line, "value");
-        ferrite_txns_lock(on->txns, key, value, get(line, "options"), done, operation, &operation->call);
-        drop(key), drop(value);
-    } else if (strcmp(dot, ".holder") == 0) {
-        ferrite_bytes key = bytes(line, "key");
-        ferrite_txns_holder(on->txns, key, done, operation, &operation->call);
-        drop(key);
-    } else if (strcmp(dot, ".outcome") == 0) {
-        ferrite_txns_outcome(on->txns, get(line, "token"), done, operation, &operation->call);
-    } else if (strcmp(dot, ".timestamp") == 0) {
-        ferrite_txns_timestamp(on->txns, done, operation, &operation->call);
-    } else if (strcmp(dot, ".gc") == 0) {
-        ferrite_txns_gc(on->txns, number(line, "ts"), done, operation, &operation->call);
-    } else if (strcmp(dot, ".resolve_locks") == 0) {
-        ferrite_bytes start = bytes(line, "start"), end = bytes(line, "end");
-        ferrite_txns_resolve_locks(on->txns, start, end, number(line, "ts"), done, operation, &operation->call);
-        drop(start), drop(end);
     } else {
-        return false;
+        return start_on(operation, on, dot + 1, line);
     }
     return true;
 }
@@ -811,6 +856,12 @@ static void serve(const struct line *line) {
                              : strcmp(from, "replica") == 0 ? FERRITE_READ_FROM_REPLICA
                                                             : FERRITE_READ_FROM_STALE;
         ferrite_snapshot *snapshot = ferrite_txns_snapshot_from(on->txns, number(line, "ts"), read_from);
+        keep(get(line, "as"))->snapshot = snapshot;
+        say(line->id, "ok");
+    } else if (strcmp(line->operation, "txns.stale_snapshot") == 0 && on != NULL) {
+        ferrite_range range = range_of(line);
+        ferrite_snapshot *snapshot = ferrite_txns_stale_snapshot(on->txns, range.start, range.end);
+        drop(range.start), drop(range.end);
         keep(get(line, "as"))->snapshot = snapshot;
         say(line->id, "ok");
     } else if (strcmp(line->operation, "raw.with_replica_reads") == 0 && on != NULL) {

@@ -343,7 +343,7 @@ int main(int count, char *arguments[]) {
         die("connect", result);
     }
     ferrite_result_free(result);
-    ferrite_txns_connect(arguments[1], options, NULL, NULL, &call);
+    ferrite_open(arguments[1], options, NULL, NULL, &call);
     result = wait_for(call);
     if ((txns = ferrite_result_take_txns(result)) == NULL) {
         die("connect", result);

@@ -18,11 +18,9 @@ struct File {
 #[derive(Clone, Copy, Debug, Deserialize, PartialEq, Eq)]
 #[serde(rename_all = "kebab-case")]
 pub enum Api {
-    /// `TxnClient` and `RawClient`.
-    Tikv,
-    /// The `open` of a language that uses the Rust client.
-    Open,
-    /// Python's blocking `open`. It was released with the commit rule of `TxnClient`, and its calls cannot be cancelled.
+    /// `open` and the raw client of a language that uses the Rust client.
+    Native,
+    /// Python's blocking `open`, whose calls cannot be cancelled.
     Blocking,
     /// Go's `Open`, which uses the HTTP API.
     Http,
@@ -35,7 +33,7 @@ pub struct Case {
     pub name: String,
     /// What the case checks. It is printed on failure.
     pub shows: String,
-    /// Whether it needs only what the HTTP API has: no raw keys and no pessimistic locks. All APIs then run it, not only TiKV's.
+    /// Whether it needs only what the HTTP API has: no raw keys and no pessimistic locks.
     #[serde(default)]
     http: bool,
     /// The APIs that run it, instead of those that `http` selects.
@@ -64,7 +62,7 @@ pub struct Step {
     pub sleep: Option<TimeSpan>,
     /// Cancels the operation of this name.
     pub call: Option<String>,
-    /// The APIs that run this step, if not all of its case. Only TiKV's runs raw operations.
+    /// The APIs that run this step, if not all of its case. Only the native ones run raw operations.
     apis: Option<Vec<Api>>,
 
     pub on: Option<String>,
@@ -98,14 +96,15 @@ pub struct Step {
     pub read_from: Option<String>,
     /// Watches or scans this prefix instead of a range.
     pub prefix: Option<String>,
-    /// In seconds since the Unix epoch.
+    /// In milliseconds since the Unix epoch.
     pub expires_at: Option<u64>,
-    pub exact: Option<bool>,
+    /// The name of a saved checkpoint, or else its text.
+    pub after: Option<String>,
     pub lease: Option<String>,
     /// Each is `exists a`, `absent a`, `value a=1`, `at_least a=1`, `at_most a=1` or `commit_ts a=NUMBER`, as in `ts`.
     pub checks: Option<Vec<String>>,
-    /// Each is `put a=1`, `delete a`, `add a=1`, `min a=1` or `max a=1`, and may end with `ttl_ms=N` or `expires_at=N`, and
-    /// `exact=1`. `keep a=1` is a put that keeps the TTL.
+    /// Each is `put a=1`, `delete a`, `add a=1`, `min a=1` or `max a=1`, and may end with `ttl_ms=N` or `expires_at=N`.
+    /// `keep a=1` is a put that keeps the TTL.
     pub mutations: Option<Vec<String>>,
     pub conflicts: Option<u64>,
     pub then: Option<String>,
@@ -138,7 +137,7 @@ pub struct Step {
     pub retryable: Option<bool>,
     pub swapped: Option<bool>,
     pub ttl: Option<Lifetime>,
-    /// Saves the returned number, outcome or token under this name.
+    /// Saves the returned number, checkpoint, outcome or token under this name.
     pub save: Option<String>,
     /// The timeout for the response.
     pub within: Option<TimeSpan>,
@@ -185,9 +184,12 @@ pub enum Lifetime {
 
 impl Case {
     pub fn applies_to(&self, api: Api) -> bool {
-        self.apis
-            .as_ref()
-            .map_or(self.http || api == Api::Tikv, |apis| apis.contains(&api))
+        match (&self.apis, api) {
+            (Some(apis), _) => apis.contains(&api),
+            (None, Api::Native) => true,
+            (None, Api::Blocking) => self.http || !self.steps.iter().any(|step| step.is_raw() || step.call.is_some()),
+            (None, Api::Http) => self.http,
+        }
     }
 }
 
@@ -197,10 +199,13 @@ impl Step {
     }
 
     pub fn applies_to(&self, api: Api) -> bool {
-        let is_raw = self.r#do.as_ref().is_some_and(|operation| operation.starts_with("raw."));
         self.apis
             .as_ref()
-            .map_or(!is_raw || api == Api::Tikv, |apis| apis.contains(&api))
+            .map_or(!self.is_raw() || api == Api::Native, |apis| apis.contains(&api))
+    }
+
+    fn is_raw(&self) -> bool {
+        self.r#do.as_ref().is_some_and(|operation| operation.starts_with("raw."))
     }
 
     fn check(&self) -> Result<()> {

@@ -32,17 +32,17 @@ pub fn describe(batch: &Line, prefix: &str, saved: &BTreeMap<String, u64>, check
             end,
             value,
             old_value,
-            commit_ts,
+            value_ts,
             start_ts,
-            expires_at,
             expires_at_ms,
             is_expiry,
-            value_ts,
         ] = fields[..]
         else {
             bail!("`{change}` is not a change");
         };
-        let (commit_ts, start_ts): (u64, u64) = (commit_ts.parse()?, start_ts.parse()?);
+        let (value_ts, start_ts): (u64, u64) = (value_ts.parse()?, start_ts.parse()?);
+        // Initial values are older than the snapshot that delivers them.
+        let commit_ts = if batch.flag("snapshot") { start_ts } else { value_ts };
         ensure!(0 < start_ts && start_ts <= commit_ts, "invalid timestamps: {change}");
         ensure!(last <= (commit_ts, start_ts), "changes are out of order: {batch}");
         last = (commit_ts, start_ts);
@@ -61,25 +61,21 @@ pub fn describe(batch: &Line, prefix: &str, saved: &BTreeMap<String, u64>, check
         if old_value != "-" {
             description += &format!(" was {}", text(old_value)?);
         }
-        if expires_at != "0" {
+        if expires_at_ms != "0" {
             description += " expires";
         }
         let expires_at_ms: u64 = expires_at_ms.parse()?;
-        ensure!(
-            expires_at == expires_at_ms.div_ceil(1000).to_string(),
-            "the expiries differ: {change}"
-        );
         if !expires_at_ms.is_multiple_of(1000) {
             description += &format!(" at {expires_at_ms}");
         }
-        let value_ts: u64 = value_ts.parse()?;
         if batch.flag("snapshot") {
-            ensure!(start_ts == after, "{change} lacks the snapshot's timestamp {after}");
+            ensure!(
+                value_ts <= after && start_ts == after,
+                "{change} lacks the snapshot's timestamp {after}"
+            );
             if let Some((name, _)) = saved.iter().find(|(_, ts)| **ts == value_ts) {
                 description += &format!(" from {name}");
             }
-        } else {
-            ensure!(value_ts == commit_ts, "the commit timestamps differ: {change}");
         }
         descriptions.push(description);
     }

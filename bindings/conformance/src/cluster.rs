@@ -98,7 +98,7 @@ impl Cluster {
     /// Disables leader balancing. It would move leaders after each fault, and a client cannot discover a new store while PD is
     /// down.
     pub fn keep_leaders(&self) -> Result<()> {
-        self.ctl(&["scheduler", "remove", "balance-leader"])
+        self.ctl(&["placement", "scheduler", "remove", "balance-leader"])
     }
 
     /// Lets clients watch the raw keys that start with `prefix`.

@@ -13,6 +13,7 @@ mod case;
 mod changes;
 mod cluster;
 pub mod examples;
+mod link;
 pub mod load;
 pub mod protocol;
 mod run;

@@ -31,20 +31,18 @@ enum Verb {
         /// Like --runner, for a client of the HTTP API. It connects to entry ports, and runs the cases with `http = true`.
         #[arg(long = "http-runner", value_name = "LANGUAGE=COMMAND")]
         http_runners: Vec<String>,
-        /// Like --runner, for a language's `open`.
-        #[arg(long = "open-runner", value_name = "LANGUAGE=COMMAND")]
-        open_runners: Vec<String>,
         /// Like --runner, for Python's blocking `open`.
         #[arg(long = "blocking-runner", value_name = "LANGUAGE=COMMAND")]
         blocking_runners: Vec<String>,
         /// Run only the cases whose name contains this text.
         #[arg(long)]
         only: Option<String>,
+        /// Connect through a slow link that pauses in each kind of call.
+        #[arg(long)]
+        slow_link: bool,
     },
     /// Act as the Rust runner, which reads operations from standard input.
     Rust,
-    /// Act as the runner of Rust's `open`.
-    OpenRunner,
     /// Act as the Rust program of tests/tuples/compare.py.
     #[command(hide = true)]
     Tuples,
@@ -132,20 +130,20 @@ fn run(verb: Verb) -> anyhow::Result<bool> {
             cases,
             runners,
             http_runners,
-            open_runners,
             blocking_runners,
             only,
+            slow_link,
         } => conformance::run(&Setup {
             ferrite,
             cases,
             runners: [
-                with_api(Api::Tikv, commands("rust", &runners)?),
-                with_api(Api::Open, parse_runners(&open_runners)?),
+                with_api(Api::Native, commands("rust", &runners)?),
                 with_api(Api::Blocking, parse_runners(&blocking_runners)?),
                 with_api(Api::Http, parse_runners(&http_runners)?),
             ]
             .concat(),
             only,
+            has_slow_link: slow_link,
             victim: std::env::current_exe()?,
         }),
         Verb::Soak {
@@ -187,8 +185,7 @@ fn run(verb: Verb) -> anyhow::Result<bool> {
             drop(runtime);
             conformance::load::run(args).map(|()| true)
         }
-        Verb::Rust => conformance::rust::run(&runtime, false).map(|()| true),
-        Verb::OpenRunner => conformance::rust::run(&runtime, true).map(|()| true),
+        Verb::Rust => conformance::rust::run(&runtime).map(|()| true),
         Verb::Tuples => conformance::tuples::run().map(|()| true),
         Verb::Victim { endpoint, keys } => {
             let keys: anyhow::Result<Vec<_>> = keys.split(',').map(conformance::protocol::unhex).collect();

@@ -20,12 +20,10 @@
 //! | `raw.metrics`, `txns.metrics` | `on`; returns the text as a value |
 //! | `txns.begin` | `on as options` |
 //! | `txns.timestamp` | `on` |
-//! | `txns.gc` | `on ts`; returns the safe point as a number |
-//! | `txns.resolve_locks` | `on start end ts`; returns the number of locks |
 //! | `txns.snapshot` | `on as [ts] [read_from]`, with `replica` or `stale`; without `ts` it gets a new timestamp |
 //! | `snapshot.get`, `snapshot.batch_get`, `txn.get`, `txn.batch_get` | `on key`, `on keys` |
 //! | `txn.get_for_update`, `txn.batch_get_for_update`, `txn.delete`, `txn.lock_keys` | `on key`, `on keys` |
-//! | `txn.put` | `on key value [ttl_ms] [expires_at] [exact]`; `exact` disables rounding, and makes `expires_at` milliseconds |
+//! | `txn.put` | `on key value [ttl_ms] [expires_at]` |
 //! | `txn.put_keeping_ttl` | `on key value` |
 //! | `snapshot.expiry`, `txn.expiry` | `on key`; returns the exact expiry of its entry in milliseconds, or 0 |
 //! | `txns.lock` | `on as key [value] options`, with `ttl` and `wait` in `ms`; returns the fencing token |
@@ -37,14 +35,17 @@
 //! | `snapshot.get_entry`, `txn.get_entry`, `snapshot.batch_get_entries` | `on key`, `on keys`; returns `entries` |
 //! | `snapshot.scan_entries` | `on start end [limit] [reverse]`; returns `entries` |
 //! | `txns.run` | `on key [options] [conflicts] [then]`; returns the function's value, and the number of its calls |
-//! | `txns.apply` | `on [checks] [mutations]`; returns the commit timestamp and `counters`, or the `failed` index and `entries` |
+//! | `txns.apply` | `on [checks] [mutations]`; returns the commit timestamp and `counters`. Its error can have `failed` and `entries` |
+//! | `txns.try_apply` | The same; returns the `failed` index and `entries` instead of that error |
+//! | `txns.stale_snapshot` | `on as prefix` |
+//! | `snapshot.stale_time` | `on`; returns its time in milliseconds, or 0 on a primary |
 //! | `txns.outcome` | `on token`; returns `outcome` (`committed`, `rolled_back` or `too_old`), and any commit timestamp |
 //! | `txn.batch_put` | `on pairs` |
 //! | `txn.start_ts`, `txn.savepoint` | `on`; returns a number |
 //! | `txn.rollback_to` | `on savepoint` |
 //! | `txn.commit`, `txn.rollback` | `on` |
-//! | `raw.watch`, `txns.watch` | `on as match start end options`, with `range`, `prefix` or `key`; returns the checkpoint |
-//! | `watch.next` | `on`; returns `changes`, `snapshot`, and the checkpoint as a number |
+//! | `raw.watch`, `txns.watch` | `on as match start end options`, with `range`, `prefix` or `key`; returns `checkpoint`, and its timestamp |
+//! | `watch.next` | `on`; returns `changes`, `snapshot`, `checkpoint`, and its timestamp as a number |
 //! | `raw.close`, `txns.close` | `on` |
 //! | `drop` | `on`; frees the handle |
 //! | `cancel` | `call`, the ID of an operation in flight; responds immediately |
@@ -53,22 +54,20 @@
 //! continue a scan in a second loop, such as C++ and Python, break out of the first one after `leave` pairs.
 //!
 //! A response can have `value` (omitted for an absent key), `pairs`, `swapped`, `ttl` (`missing`, `forever` or seconds) and
-//! `number`. A change is `kind:key:end_key:value:old_value:commit_ts:start_ts:expires_at:expires_at_ms:is_expiry:value_ts`, with
+//! `number`. A change is `kind:key:end_key:value:old_value:commit_ts:start_ts:expires_at:is_expiry`, with
 //! `-` for no old value and 0 for no expiry. An undetermined error can have a `token`, which is text.
 //!
 //! An entry is `key:value:commit_ts:expires_at`, a check is `kind:key:value:commit_ts`, and a mutation is
-//! `kind:key:value:operand:ttl_ms:expires_at:exact`. Unused fields are empty or 0. The bound of a check is its value.
+//! `kind:key:value:operand:ttl_ms:expires_at`. Expiries are in milliseconds, and the key of a single entry may be empty.
+//! Unused fields are empty or 0. The bound of a check is its value.
 //!
 //! The function of `txns.run` reads the counter at `key` for update, and writes and returns the next number. In its first
 //! `conflicts` calls, it also adds 100 to the key with a batch in between. With `then=fail` it finally fails with an error of its
 //! own, to which the runner responds `ok` without a value. With `then=commit` it tries to commit the transaction itself.
+//! With `then=run` it starts another run.
 //!
-//! # Runners of `open`
-//!
-//! Their `txns.connect` opens a database. It also has the reads of a snapshot, and `txns.put`, `txns.put_keeping_ttl` and
-//! `txns.delete`. A snapshot at the greatest timestamp is the database itself. With `tuple=true`, the runner unpacks `key` or
-//! `prefix`, and passes the tuple. Every `ttl_ms` goes to the API's one TTL argument. An error also has its code as `reason`.
-//! `txns.stale_snapshot` takes `on as prefix`, and `snapshot.stale_time` returns its time in milliseconds, or 0 on a primary.
+//! `txns.connect` opens a database. It also has the reads of a snapshot, and `txns.put`, `txns.put_keeping_ttl` and `txns.delete`.
+//! With `tuple=true`, the runner unpacks `key` or `prefix`, and passes the tuple. An error also has its code as `reason`.
 
 use std::collections::BTreeMap;
 

@@ -2,7 +2,7 @@
 
 mod applications;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{BufRead, BufReader};
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
@@ -14,6 +14,7 @@ use client::tuple::{self, Element, Tuple};
 
 use crate::case::{Api, Case, ExpectedError, ExpectedValue, Lifetime, Step, load};
 use crate::cluster::Cluster;
+use crate::link::Link;
 use crate::protocol::{Line, hex, hex_pairs, unhex};
 use crate::runner::Runner;
 use crate::table::Table;
@@ -27,6 +28,9 @@ pub struct Setup {
     pub runners: Vec<(Api, String, String)>,
     /// Runs only the cases whose name contains this text.
     pub only: Option<String>,
+    /// Connects through a slow link, which pauses in the first call of each kind. This leaves out the cases that stop processes,
+    /// because the link ends at the stores' entry ports.
+    pub has_slow_link: bool,
     /// The binary that acts as a crashing client when run as `BINARY victim ENDPOINT KEYS`.
     pub victim: PathBuf,
 }
@@ -35,6 +39,7 @@ pub struct Setup {
 struct Participant {
     runner: Runner,
     api: Api,
+    endpoints: String,
     /// The prefix of all its keys in this case.
     prefix: String,
     saved: BTreeMap<String, u64>,
@@ -79,6 +84,7 @@ pub fn run(setup: &Setup) -> Result<bool> {
     if let Some(only) = &setup.only {
         cases.retain(|case| case.name.contains(only.as_str()));
     }
+    cases.retain(|case| !setup.has_slow_link || !case.name.starts_with("fault-"));
     ensure!(!cases.is_empty(), "no case in {}", setup.cases.display());
     ensure!(!setup.runners.is_empty(), "no runner was given");
     let runners = &setup.runners;
@@ -89,14 +95,20 @@ pub fn run(setup: &Setup) -> Result<bool> {
         .iter()
         .filter(spans)
         .flat_map(|case| runners.iter().map(|(_, language, _)| prefix(case, language) + "m"));
-    let uses_http = runners.iter().any(|(api, ..)| *api == Api::Http);
-    let mut cluster = Cluster::start_with(&setup.ferrite, &Vec::from_iter(boundaries), uses_http)?;
+    let has_entry_ports = setup.has_slow_link || runners.iter().any(|(api, ..)| *api == Api::Http);
+    let mut cluster = Cluster::start_with(&setup.ferrite, &Vec::from_iter(boundaries), has_entry_ports)?;
     cluster.keep_leaders()?;
+    let link = setup.has_slow_link.then(|| Link::start(&cluster.entry_ports)).transpose()?;
     let mut participants = Vec::new();
     for (api, language, command) in runners {
         participants.push(Participant {
             runner: Runner::start(language, command)?,
             api: *api,
+            endpoints: match (&link, api) {
+                (Some(link), _) => link.endpoints.join(","),
+                (None, Api::Http) => cluster.entry_ports.join(","),
+                (None, _) => cluster.endpoint.clone(),
+            },
             prefix: String::new(),
             saved: BTreeMap::new(),
             tokens: BTreeMap::new(),
@@ -107,6 +119,14 @@ pub fn run(setup: &Setup) -> Result<bool> {
         });
     }
     let mut table = Table::new(runners.iter().map(|(_, language, _)| language.clone()));
+    let mut paused = BTreeSet::new();
+    let mut before_call = |operation: &str| {
+        if let Some(link) = &link
+            && paused.insert(operation.to_owned())
+        {
+            link.pause();
+        }
+    };
     for case in &cases {
         participants.sort_by_key(|participant| !case.applies_to(participant.api));
         let count = participants.partition_point(|participant| case.applies_to(participant.api));
@@ -118,7 +138,7 @@ pub fn run(setup: &Setup) -> Result<bool> {
             table.add(&case.name, BTreeMap::new());
             continue;
         }
-        let outcomes = run_case(setup, &mut cluster, running, case)?;
+        let outcomes = run_case(setup, &mut cluster, running, case, &mut before_call)?;
         let failed = outcomes.values().flatten().count();
         match failed {
             0 => eprintln!("ok   {}", case.name),
@@ -155,6 +175,7 @@ fn run_case(
     cluster: &mut Cluster,
     participants: &mut [Participant],
     case: &Case,
+    before_call: &mut impl FnMut(&str),
 ) -> Result<BTreeMap<String, Option<String>>> {
     for participant in participants.iter_mut() {
         participant.prefix = prefix(case, &participant.runner.language);
@@ -177,7 +198,10 @@ fn run_case(
         } else if let Some(time) = step.sleep {
             std::thread::park_timeout(time.0);
         } else {
-            run_step(cluster, participants, step, number);
+            if let Some(operation) = &step.r#do {
+                before_call(operation);
+            }
+            run_step(participants, step, number);
         }
     }
     cluster.heal()?;
@@ -227,38 +251,38 @@ impl Drop for Victim {
 }
 
 /// Sends a step to every runner that has not failed yet, and then checks their responses.
-fn run_step(cluster: &Cluster, participants: &mut [Participant], step: &Step, number: usize) {
+fn run_step(participants: &mut [Participant], step: &Step, number: usize) {
     let mut sent = Vec::new();
     for participant in participants.iter_mut().filter(|participant| participant.fault.is_none()) {
         if !step.applies_to(participant.api) {
             continue;
         }
-        match begin(cluster, participant, step) {
+        match begin(participant, step) {
             Ok(call) => sent.push((participant, call)),
             Err(error) => participant.fault = Some(format!("step {number}: {error:#}")),
         }
     }
     for (participant, (id, at)) in sent {
-        if let Err(error) = finish(cluster, participant, step, id, at) {
+        if let Err(error) = finish(participant, step, id, at) {
             participant.fault = Some(format!("step {number}: {error:#}"));
         }
     }
 }
 
 /// Sends the step's operation. Returns the ID to wait for and the time when it was sent.
-fn begin(cluster: &Cluster, participant: &mut Participant, step: &Step) -> Result<(u64, MonoTime)> {
+fn begin(participant: &mut Participant, step: &Step) -> Result<(u64, MonoTime)> {
     if let Some(name) = &step.r#await {
         return participant.take_started(name);
     }
     if let Some(names) = &step.race {
         return participant.race(names, step.timeout());
     }
-    let line = line(cluster, participant, step)?;
+    let line = line(participant, step)?;
     let at = MonoTime::now();
     Ok((participant.runner.send(line)?, at))
 }
 
-fn finish(cluster: &Cluster, participant: &mut Participant, step: &Step, mut id: u64, begun: MonoTime) -> Result<()> {
+fn finish(participant: &mut Participant, step: &Step, mut id: u64, begun: MonoTime) -> Result<()> {
     if let Some(name) = &step.start {
         participant.started.insert(name.clone(), (id, begun));
         return Ok(());
@@ -295,7 +319,7 @@ fn finish(cluster: &Cluster, participant: &mut Participant, step: &Step, mut id:
         match check(participant, step, &answer) {
             Err(_) if step.until && took < step.timeout() => {
                 std::thread::park_timeout(Duration::from_millis(20));
-                id = participant.runner.send(line(cluster, participant, step)?)?;
+                id = participant.runner.send(line(participant, step)?)?;
             }
             outcome => return outcome,
         }
@@ -303,7 +327,7 @@ fn finish(cluster: &Cluster, participant: &mut Participant, step: &Step, mut id:
 }
 
 /// Builds the request for a step.
-fn line(cluster: &Cluster, participant: &Participant, step: &Step) -> Result<Line> {
+fn line(participant: &Participant, step: &Step) -> Result<Line> {
     let operation = step.r#do.as_deref().context("not an operation")?;
     let mut line = Line::new(0, operation);
     let mut set = |name: &str, value: Option<String>| {
@@ -363,16 +387,23 @@ fn line(cluster: &Cluster, participant: &Participant, step: &Step) -> Result<Lin
         // The cluster runs API V2, so a keyspace is required.
         let options = [step.options.as_deref(), Some("keyspace=DEFAULT")];
         set("options", Some(options.into_iter().flatten().collect::<Vec<_>>().join(",")));
-        let endpoints = if participant.api == Api::Http {
-            cluster.entry_ports.join(",")
-        } else {
-            cluster.endpoint.clone()
-        };
-        set("endpoints", Some(step.value.clone().unwrap_or(endpoints)));
+        set(
+            "endpoints",
+            Some(step.value.as_ref().unwrap_or(&participant.endpoints).clone()),
+        );
     }
     if operation.ends_with(".watch") {
-        let after = step.ts.as_ref().map(|ts| participant.number(ts)).transpose()?;
-        let options = step.options.clone().into_iter().chain(after.map(|ts| format!("after={ts}")));
+        let ts = step.ts.as_ref().map(|ts| participant.number(ts)).transpose()?;
+        let saved = step
+            .after
+            .as_ref()
+            .map(|name| participant.tokens.get(name).unwrap_or(name).clone());
+        let after = saved.or(ts.map(|ts| ts.to_string()));
+        let options = step
+            .options
+            .clone()
+            .into_iter()
+            .chain(after.map(|after| format!("after={after}")));
         set("options", Some(Vec::from_iter(options).join(",")));
         let (scope, start) = match (&step.key, &step.prefix) {
             (Some(key), _) => ("key", key),
@@ -386,7 +417,7 @@ fn line(cluster: &Cluster, participant: &Participant, step: &Step) -> Result<Lin
         set("start", Some(key(start)?));
         set("end", Some(step.end_key.as_ref().map(key).transpose()?.unwrap_or_default()));
     }
-    if [".scan", ".scan_entries", "_range", ".checksum", ".resolve_locks"]
+    if [".scan", ".scan_entries", "_range", ".checksum"]
         .iter()
         .any(|about| operation.ends_with(about))
     {
@@ -458,6 +489,9 @@ fn check(participant: &mut Participant, step: &Step, answer: &Line) -> Result<()
                 "expected retryable={retryable}: {answer}"
             );
         }
+        if step.fails_check.is_some() {
+            applications::check(participant, step, answer)?;
+        }
         return applications::save_token(participant, step, answer);
     }
     if step.token.is_some() {
@@ -518,6 +552,9 @@ fn check(participant: &mut Participant, step: &Step, answer: &Line) -> Result<()
     if let Some(name) = &step.save {
         ensure!(answer.parts.contains_key("number"), "expected a number: {answer}");
         participant.saved.insert(name.clone(), answer.number("number")?);
+        participant
+            .tokens
+            .extend(answer.parts.get("checkpoint").map(|text| (name.clone(), text.clone())));
     }
     Ok(())
 }
@@ -537,11 +574,8 @@ impl Participant {
         pairs.iter().map(|(key, value)| Ok((self.key(key)?, bytes(value)?))).collect()
     }
 
-    /// Parses `max`, a number, or a saved number with an offset, such as `committed-1`.
+    /// Parses a number, or a saved number with an offset, such as `committed-1`.
     fn number(&self, text: &str) -> Result<u64> {
-        if text == "max" {
-            return Ok(u64::MAX);
-        }
         if let Ok(number) = text.parse() {
             return Ok(number);
         }

@@ -1,18 +1,17 @@
 //! The Rust runner, which uses `client` without a binding.
 
 mod applications;
-mod open;
+mod database;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
-use base::Ts;
 use bytes::Bytes;
 use client::{
-    AbortKind, Api, Change, ChangeDetails, ClientOptions, Error, Hint, Isolation, KeyRange, Lease, LockWait, Pair, RawClient,
-    ReadFrom, Savepoint, ScanOptions, Snapshot, Transaction, Ttl, TxnClient, TxnOptions, Watch, WatchError, WatchOptions,
+    Api, Change, Checkpoint, ClientOptions, Error, ErrorCode, Hint, Isolation, KeyRange, Lease, LockWait, Pair, RawClient,
+    ScanOptions, Ttl, TxnOptions, Watch, WatchError, WatchOptions,
 };
 use futures::StreamExt;
 use futures::future::{AbortHandle, Abortable};
@@ -24,26 +23,17 @@ use crate::protocol::{Line, hex, hex_pairs};
 #[derive(Clone)]
 enum Handle {
     Raw(RawClient),
-    Txns(TxnClient),
-    Snapshot(Snapshot),
-    Txn(Arc<tokio::sync::Mutex<Option<Open>>>),
     Watch(Arc<tokio::sync::Mutex<Watch>>),
     Lease(Arc<Lease>),
     Database(client::Database),
     View(client::database::Snapshot),
-    SharedTxn(Arc<open::SharedTxn>),
-}
-
-struct Open {
-    transaction: Transaction,
-    savepoints: Vec<Savepoint>,
+    SharedTxn(Arc<database::SharedTxn>),
 }
 
 #[derive(Default)]
 struct State {
     handles: Mutex<BTreeMap<String, Handle>>,
     calls: Mutex<BTreeMap<u64, AbortHandle>>,
-    uses_open: bool,
 }
 
 impl State {
@@ -56,6 +46,12 @@ impl State {
     fn keep(&self, line: &Line, handle: Handle) -> Line {
         self.handles.lock().unwrap().insert(line.text("as").to_owned(), handle);
         Line::new(line.id, "ok")
+    }
+
+    fn keep_watch(&self, line: &Line, watch: Watch) -> Line {
+        let answer = checkpoint(line, watch.checkpoint());
+        self.keep(line, Handle::Watch(Arc::new(watch.into())));
+        answer
     }
 
     fn lease(&self, line: &Line) -> Option<Arc<Lease>> {
@@ -95,12 +91,9 @@ impl From<anyhow::Error> for Failure {
     }
 }
 
-/// Serves operations from standard input until it ends. With `uses_open`, its transactional client is a database.
-pub fn run(runtime: &Runtime, uses_open: bool) -> Result<()> {
-    let state = Arc::new(State {
-        uses_open,
-        ..State::default()
-    });
+/// Serves operations from standard input until it ends.
+pub fn run(runtime: &Runtime) -> Result<()> {
+    let state = Arc::new(State::default());
     for text in std::io::stdin().lines() {
         let line = Line::parse(&text?)?;
         if line.what == "cancel" {
@@ -138,7 +131,7 @@ fn respond(line: &Line) {
 fn error_line(id: u64, failure: Failure) -> Line {
     let line = Line::new(id, "error");
     match failure {
-        Failure::Client(error) => applications::with_token(line, &error)
+        Failure::Client(error) => applications::with_details(line, &error)
             .with("class", class(&error))
             .with("reason", error.code().name())
             .with(
@@ -171,12 +164,14 @@ pub(crate) fn class(error: &Error) -> &'static str {
     match error {
         Error::DeadlineExceeded { .. } => "deadline",
         Error::WriteConflict { .. } => "conflict",
+        Error::Aborted { .. } if error.is_conflict() => "conflict",
+        Error::CheckFailed { .. } => "check_failed",
         Error::Locked { .. } => "locked",
         Error::Deadlock { .. } => "deadlock",
         Error::RolledBack { .. } | Error::Aborted { .. } => "aborted",
         Error::AlreadyExists { .. } => "exists",
         Error::Undetermined { .. } => "undetermined",
-        _ if error.abort_kind() == Some(AbortKind::GuardFailed) => "lease_lost",
+        _ if error.code() == ErrorCode::GuardFailed => "lease_lost",
         other => match other.hint() {
             Hint::Retry | Hint::RetryTransaction => "retryable",
             Hint::Configuration => "configuration",
@@ -190,45 +185,22 @@ async fn operate(state: &State, line: &Line) -> Result<Line, Failure> {
     let (object, verb) = line.what.split_once('.').unwrap_or((&line.what, ""));
     let on = || state.find(line.text("on"));
     let keep = |handle| Ok(state.keep(line, handle));
-    let guard = state.lease(line).map(|lease| lease.guard());
     match (object, verb) {
-        ("txns" | "snapshot" | "txn", _) if state.uses_open => Box::pin(open::operate(state, verb, line)).await,
+        ("txns" | "snapshot" | "txn", _) => Box::pin(database::operate(state, verb, line)).await,
         ("raw", "connect") => {
             let client = RawClient::connect(&endpoints(line), client_options(line)?).await?;
             keep(Handle::Raw(client))
-        }
-        ("txns", "connect") => {
-            let client = TxnClient::connect(&endpoints(line), client_options(line)?).await?;
-            keep(Handle::Txns(client))
         }
         ("drop", _) => {
             state.handles.lock().unwrap().remove(line.text("on"));
             Ok(Line::new(line.id, "ok"))
         }
-        (_, "close") => {
-            match on()? {
-                Handle::Raw(client) => client.close(),
-                Handle::Txns(client) => client.close(),
-                _ => return Err(wrong(line)),
-            }
-            Ok(Line::new(line.id, "ok"))
-        }
-        (_, "watch") => {
-            let (range, options) = (watched_range(line)?, watch_options(line)?);
-            let watch = match on()? {
-                Handle::Raw(client) => client.watch(range, options).await?,
-                Handle::Txns(client) => client.watch(range, options).await?,
-                _ => return Err(wrong(line)),
-            };
-            let checkpoint = watch.checkpoint().to_string();
-            keep(Handle::Watch(Arc::new(watch.into()))).map(|answer: Line| answer.with("number", checkpoint))
-        }
         ("watch", "next") => match on()? {
             Handle::Watch(watch) => {
                 let mut watch = watch.lock().await;
                 let batch = watch.next().await.ok_or(Failure::Used)??;
-                let changes = Vec::from_iter(batch.changes.iter().zip(watch.details()).map(change_text)).join(",");
-                let answer = number(line, batch.checkpoint.0).with("changes", changes);
+                let changes = Vec::from_iter(batch.changes.iter().map(change_text)).join(",");
+                let answer = checkpoint(line, batch.checkpoint).with("changes", changes);
                 Ok(answer.with("snapshot", batch.snapshot.to_string()))
             }
             _ => Err(wrong(line)),
@@ -242,60 +214,14 @@ async fn operate(state: &State, line: &Line) -> Result<Line, Failure> {
         ("raw", verb) => match on()? {
             Handle::Raw(client) if verb == "with_replica_reads" => keep(Handle::Raw(client.with_replica_reads())),
             Handle::Raw(client) if verb == "with_deadline" => keep(Handle::Raw(client.with_deadline(deadline(line)?))),
+            Handle::Raw(client) if verb == "watch" => {
+                Ok(state.keep_watch(line, client.watch(watched_range(line)?, watch_options(line)?).await?))
+            }
+            Handle::Raw(client) if verb == "close" => {
+                client.close();
+                Ok(Line::new(line.id, "ok"))
+            }
             Handle::Raw(client) => raw(&client, verb, line).await,
-            _ => Err(wrong(line)),
-        },
-        ("snapshot", verb) => match on()? {
-            Handle::Snapshot(snapshot) => read_snapshot(&snapshot, verb, line).await,
-            _ => Err(wrong(line)),
-        },
-        ("txns", verb) => match (on()?, verb) {
-            (Handle::Txns(client), "begin") => {
-                let transaction = client.with_isolation(isolation(line)).begin(txn_options(line)?);
-                keep(Handle::Txn(Arc::new(tokio::sync::Mutex::new(Some(Open {
-                    transaction,
-                    savepoints: Vec::new(),
-                })))))
-            }
-            (Handle::Txns(client), "run") => applications::run(client.with_isolation(isolation(line)), line).await,
-            (Handle::Txns(client), "apply") => {
-                let (checks, mutations) = applications::batch(guard, line)?;
-                Ok(applications::applied(line, client.apply(checks, mutations).await?))
-            }
-            (Handle::Txns(client), "lock") => {
-                let lease = client.lock(line.bytes("key")?, applications::lease_options(line)?).await?;
-                let token = number(line, lease.token().0);
-                keep(Handle::Lease(Arc::new(lease))).and(Ok(token))
-            }
-            (Handle::Txns(client), "holder") => Ok(value(line, client.holder(line.bytes("key")?).await?)),
-            (Handle::Txns(client), "outcome") => Ok(applications::outcome(
-                line,
-                client.outcome(&line.text("token").parse()?).await?,
-            )),
-            (Handle::Txns(client), "metrics") => Ok(value(line, Some(client.metrics().to_string().into()))),
-            (Handle::Txns(client), "with_deadline") => keep(Handle::Txns(client.with_deadline(deadline(line)?))),
-            (Handle::Txns(client), "gc") => Ok(number(line, client.gc(Ts(line.number("ts")?)).await?.0)),
-            (Handle::Txns(client), "resolve_locks") => {
-                let resolved = client.resolve_locks(range(line)?, Ts(line.number("ts")?)).await?;
-                Ok(number(line, resolved as u64))
-            }
-            (Handle::Txns(client), "timestamp") => Ok(number(line, client.timestamp().await?.0)),
-            (Handle::Txns(client), "snapshot") => {
-                let from = match line.text("read_from") {
-                    "replica" => ReadFrom::Replica,
-                    "stale" => ReadFrom::Stale,
-                    _ => ReadFrom::Leader,
-                };
-                let ts = match line.number("ts")? {
-                    0 => client.timestamp().await?,
-                    ts => Ts(ts),
-                };
-                keep(Handle::Snapshot(client.snapshot(ts).read_from(from)))
-            }
-            _ => Err(wrong(line)),
-        },
-        ("txn", verb) => match on()? {
-            Handle::Txn(open) => transact(&open, verb, guard, line).await,
             _ => Err(wrong(line)),
         },
         _ => Err(wrong(line)),
@@ -337,75 +263,6 @@ async fn raw(client: &RawClient, verb: &str, line: &Line) -> Result<Line, Failur
     Ok(Line::new(line.id, "ok"))
 }
 
-async fn read_snapshot(snapshot: &Snapshot, verb: &str, line: &Line) -> Result<Line, Failure> {
-    match verb {
-        "get" => Ok(value(line, snapshot.get(line.bytes("key")?).await?)),
-        "batch_get" => Ok(pairs(line, snapshot.batch_get(line.keys("keys")?).await?)),
-        "scan" => read(line, snapshot.scan(scanned_range(line)?, scan_options(line)?)).await,
-        "expiry" => Ok(applications::expiry(
-            line,
-            snapshot.get_exact_entry(line.bytes("key")?).await?,
-        )),
-        _ => applications::read_entries(snapshot, verb, line).await,
-    }
-}
-
-async fn transact(
-    open: &tokio::sync::Mutex<Option<Open>>,
-    verb: &str,
-    guard: Option<client::Check>,
-    line: &Line,
-) -> Result<Line, Failure> {
-    let mut open = open.lock().await;
-    if let "commit" | "rollback" = verb {
-        let transaction = open.take().ok_or(Failure::Used)?.transaction;
-        drop(open);
-        if verb == "rollback" {
-            transaction.rollback().await?;
-            return Ok(Line::new(line.id, "ok"));
-        }
-        let committed = transaction.commit().await?;
-        let answer = Line::new(line.id, "ok");
-        return Ok(committed
-            .into_iter()
-            .fold(answer, |answer, ts| answer.with("number", ts.0.to_string())));
-    }
-    let Open { transaction, savepoints } = open.as_mut().ok_or(Failure::Used)?;
-    match verb {
-        "get" => return Ok(value(line, transaction.get(line.bytes("key")?).await?)),
-        "batch_get" => return Ok(pairs(line, transaction.batch_get(line.keys("keys")?).await?)),
-        "get_for_update" => return Ok(value(line, transaction.get_for_update(line.bytes("key")?).await?)),
-        "batch_get_for_update" => return Ok(pairs(line, transaction.batch_get_for_update(line.keys("keys")?).await?)),
-        "get_entry" => return Ok(applications::entries(line, transaction.get_entry(line.bytes("key")?).await?)),
-        "expiry" => {
-            return Ok(applications::expiry(
-                line,
-                transaction.get_exact_entry(line.bytes("key")?).await?,
-            ));
-        }
-        "guard" => transaction.guard(guard.context("there is no such lease")?),
-        "put_keeping_ttl" => transaction.put_keeping_ttl(line.bytes("key")?, line.bytes("value")?).await?,
-        "put" => applications::put(transaction, line).await?,
-        "delete_range" => return Ok(number(line, transaction.delete_range(range(line)?).await? as u64)),
-        "batch_put" => transaction.batch_put(line.pairs("pairs")?).await?,
-        "insert" => transaction.insert(line.bytes("key")?, line.bytes("value")?).await?,
-        "delete" => transaction.delete(line.bytes("key")?).await?,
-        "lock_keys" => transaction.lock_keys(line.keys("keys")?).await?,
-        "scan" => return read(line, transaction.scan(scanned_range(line)?, scan_options(line)?)).await,
-        "start_ts" => return Ok(number(line, transaction.start_ts().await?.0)),
-        "savepoint" => {
-            savepoints.push(transaction.savepoint());
-            return Ok(number(line, savepoints.len() as u64 - 1));
-        }
-        "rollback_to" => {
-            let savepoint = savepoints.get(line.number("savepoint")? as usize);
-            transaction.rollback_to(savepoint.context("there is no such savepoint")?);
-        }
-        _ => return Err(wrong(line)),
-    }
-    Ok(Line::new(line.id, "ok"))
-}
-
 /// Reads a scan to its end, or until it has `stop` pairs.
 async fn read(line: &Line, mut scan: BoxStream<'static, Result<Pair, Error>>) -> Result<Line, Failure> {
     let stop = line.number("stop")? as usize;
@@ -435,17 +292,21 @@ fn number(line: &Line, number: u64) -> Line {
     Line::new(line.id, "ok").with("number", number.to_string())
 }
 
-fn change_text((change, details): (&Change, &ChangeDetails)) -> String {
+fn checkpoint(line: &Line, checkpoint: Checkpoint) -> Line {
+    number(line, checkpoint.ts.0).with("checkpoint", checkpoint.to_string())
+}
+
+fn change_text(change: &Change) -> String {
     let [key, end_key, value] = [&change.key, &change.end_key, &change.value].map(|bytes| hex(bytes));
     let old_value = change.old_value.as_deref().map_or_else(|| "-".into(), hex);
-    let (kind, expires_at) = (change.kind.name(), change.expires_at.unwrap_or(0));
+    let (kind, expires_at, is_expiry) = (
+        change.kind.name(),
+        change.expires_at_ms().unwrap_or(0),
+        u8::from(change.is_expiry),
+    );
     format!(
-        "{kind}:{key}:{end_key}:{value}:{old_value}:{}:{}:{expires_at}:{}:{}:{}",
-        change.commit_ts,
-        change.start_ts,
-        details.expires_at_ms.unwrap_or(0),
-        u8::from(details.is_expiry),
-        details.value_ts
+        "{kind}:{key}:{end_key}:{value}:{old_value}:{}:{}:{expires_at}:{is_expiry}",
+        change.value_ts, change.start_ts
     )
 }
 
@@ -466,7 +327,7 @@ fn watch_options(line: &Line) -> Result<WatchOptions> {
     let mut options = WatchOptions::default();
     for (name, value) in named(line) {
         match name {
-            "after" => options.after = Some(Ts(value.parse()?)),
+            "after" => options.after = Some(value.parse()?),
             "snapshot" => options.snapshot = value == "true",
             "old-values" => options.old_values = value == "true",
             "progress-interval" => options.progress_interval = span(value)?,
@@ -490,9 +351,7 @@ fn range(line: &Line) -> Result<KeyRange> {
 
 fn scan_options(line: &Line) -> Result<ScanOptions> {
     Ok(ScanOptions {
-        limit: Some(line.number("limit")? as usize)
-            .filter(|limit| *limit > 0)
-            .unwrap_or(usize::MAX),
+        limit: line.parts.get("limit").map_or(Ok(usize::MAX), |limit| limit.parse())?,
         reverse: line.flag("reverse"),
         keys_only: line.flag("keys_only"),
     })
@@ -547,10 +406,10 @@ fn txn_options(line: &Line) -> Result<TxnOptions> {
 }
 
 fn isolation(line: &Line) -> Isolation {
-    if named(line).any(|option| option == ("serializable", "true")) {
-        Isolation::Serializable
-    } else {
+    if named(line).any(|option| option == ("serializable", "false")) {
         Isolation::Snapshot
+    } else {
+        Isolation::Serializable
     }
 }
 

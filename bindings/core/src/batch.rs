@@ -1,51 +1,24 @@
 //! Builds checks, mutations and expiries from the flat forms that other languages pass.
 
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use base::Ts;
 use base::apply::decode_counter;
 use bytes::Bytes;
-use client::{Check, Mutation};
+use client::{Check, Expiry, Mutation};
 
 use crate::Failure;
 
-/// When a transactional value expires. The client rejects a zero time.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Expiry {
-    Never,
-    /// A TTL, whose expiry is rounded up to a whole second.
-    After(Duration),
-    /// Seconds since the Unix epoch.
-    At(u64),
-    /// An exact TTL.
-    AfterMs(u64),
-    /// Milliseconds since the Unix epoch.
-    AtMs(u64),
-    /// The key's current expiry.
-    Kept,
-}
-
-impl Expiry {
-    /// Returns the form that is given. Fails if several are.
-    pub fn one_of(forms: impl IntoIterator<Item = Option<Expiry>>) -> Result<Expiry, Failure> {
-        let mut given = forms.into_iter().flatten();
-        match (given.next(), given.next()) {
-            (first, None) => Ok(first.unwrap_or(Expiry::Never)),
-            _ => Err(Failure::configuration(
-                "a write has more than one TTL or expiry time: pass only one".into(),
-            )),
-        }
-    }
-
-    pub(crate) fn apply_to(self, mutation: Mutation) -> Mutation {
-        match self {
-            Expiry::Never => mutation,
-            Expiry::After(ttl) => mutation.with_ttl(ttl),
-            Expiry::At(expires_at) => mutation.until(expires_at),
-            Expiry::AfterMs(ttl_ms) => mutation.with_ttl_ms(ttl_ms),
-            Expiry::AtMs(expires_at_ms) => mutation.until_ms(expires_at_ms),
-            Expiry::Kept => mutation.keep_ttl(),
-        }
+/// Builds an expiry. The kinds are 0 never, 1 a TTL, 2 a time since the Unix epoch and 3 the key's current one. The client rejects
+/// a zero time.
+pub fn expiry(kind: u32, milliseconds: u64) -> Result<Expiry, Failure> {
+    let time = Duration::from_millis(milliseconds);
+    match kind {
+        0 => Ok(Expiry::Never),
+        1 => Ok(Expiry::After(time)),
+        2 => Ok(Expiry::At(UNIX_EPOCH + time)),
+        3 => Ok(Expiry::Keep),
+        _ => Err(Failure::configuration(format!("an expiry has kind {kind}: expected 0 to 3"))),
     }
 }
 
@@ -79,5 +52,5 @@ pub fn mutation(kind: u32, key: Bytes, value: Bytes, operand: i64, expiry: Expir
         5 => Mutation::put(key, value).keep_ttl(),
         _ => return Err(Failure::configuration(format!("a mutation has kind {kind}: expected 0 to 5"))),
     };
-    Ok(expiry.apply_to(mutation))
+    Ok(mutation.with_ttl(expiry))
 }

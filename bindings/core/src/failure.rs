@@ -4,9 +4,7 @@ use std::any::Any;
 use std::fmt;
 
 use bytes::Bytes;
-use client::{Error, ErrorCode, Hint, PdError, WatchError};
-
-use crate::Receipt;
+use client::{Entry, Error, ErrorCode, Hint, PdError, WatchError};
 
 const INCOMPLETE_HINT: &str = "wait for every call of a transaction; to continue after a failed write, roll back to a savepoint";
 
@@ -18,7 +16,7 @@ pub enum Class {
     Retryable = 1,
     /// The deadline expired before the call took effect.
     Deadline = 2,
-    /// Another transaction wrote a key of this one.
+    /// Another transaction has written, or is committing, a key that this one uses.
     Conflict = 3,
     /// Another transaction holds a lock, and the call did not wait for it.
     Locked = 4,
@@ -44,8 +42,10 @@ pub enum Class {
     Internal = 14,
     /// The changes after a watch's checkpoint are no longer kept.
     TooOld = 15,
-    /// A lease that guards the transaction was not held at its commit.
+    /// A lease that guards the write was not held at its commit.
     LeaseLost = 16,
+    /// A check of a batch did not hold.
+    CheckFailed = 17,
 }
 
 /// Why a call failed.
@@ -62,15 +62,23 @@ pub struct Failure {
     pub retryable: bool,
     /// The key that caused the failure, if any.
     pub key: Option<Bytes>,
-    /// Set if a transaction's write was rejected; see [`Failure::acknowledge`].
-    pub receipt: Option<Receipt>,
+    /// Set for [`Class::CheckFailed`].
+    pub check: Option<Box<FailedCheck>>,
     /// Identifies an undetermined commit or batch, for [`crate::Txns::outcome`].
     pub token: Option<String>,
 }
 
+#[derive(Clone, Debug)]
+pub struct FailedCheck {
+    /// The position of the first check that failed.
+    pub index: usize,
+    /// What its key held instead, or `None` if it was absent.
+    pub current: Option<Entry>,
+}
+
 impl Class {
     /// All classes, in numeric order.
-    pub const ALL: [Class; 16] = [
+    pub const ALL: [Class; 17] = [
         Class::Retryable,
         Class::Deadline,
         Class::Conflict,
@@ -87,6 +95,7 @@ impl Class {
         Class::Internal,
         Class::TooOld,
         Class::LeaseLost,
+        Class::CheckFailed,
     ];
 
     /// Returns the lowercase name.
@@ -108,6 +117,7 @@ impl Class {
             Class::Internal => "internal",
             Class::TooOld => "too_old",
             Class::LeaseLost => "lease_lost",
+            Class::CheckFailed => "check_failed",
         }
     }
 }
@@ -122,7 +132,7 @@ impl Failure {
             hint,
             retryable: false,
             key: None,
-            receipt: None,
+            check: None,
             token: None,
         }
     }
@@ -130,36 +140,6 @@ impl Failure {
     /// Reports an invalid option or argument.
     pub fn configuration(message: String) -> Failure {
         Failure::new(Class::Configuration, message, Hint::Configuration.advice())
-    }
-
-    /// Returns true if the transaction has lost to another one. The class can be [`Class::Aborted`]; see [`Error::is_conflict`].
-    pub fn is_conflict(&self) -> bool {
-        self.reason == Some(ErrorCode::Conflict.name())
-    }
-
-    /// Records that the program has seen this failure. If it is a rejected write, its transaction can then commit without it.
-    pub fn acknowledge(&self) {
-        if let Some(receipt) = &self.receipt {
-            receipt.acknowledge();
-        }
-    }
-
-    /// Converts a write's rejection to the failure of a commit that was started before the program had seen it.
-    pub(crate) fn unhandled(&self) -> Failure {
-        let hint = if self.retryable {
-            Hint::RetryTransaction.advice()
-        } else {
-            self.hint
-        };
-        let message = format!(
-            "the transaction was rolled back, because the error of one of its calls was not handled before the commit: {}",
-            self.message
-        );
-        Failure {
-            message,
-            hint,
-            ..self.clone()
-        }
     }
 
     pub(crate) fn failed_write(error: &str) -> Failure {
@@ -175,29 +155,6 @@ impl Failure {
         Failure {
             reason: Some(ErrorCode::Incomplete.name()),
             ..Failure::new(Class::Aborted, message, INCOMPLETE_HINT)
-        }
-    }
-
-    pub(crate) fn unstarted_write() -> Failure {
-        let message = "the transaction was rolled back, because one of its writes or locks was never started";
-        Failure::new(
-            Class::Aborted,
-            message,
-            "wait for every write of a transaction before its commit",
-        )
-    }
-
-    pub(crate) fn unfinished_work() -> Failure {
-        let message = "the transaction was rolled back, because work that could still write was unfinished at its commit";
-        let hint = "wait for every task, promise or future that uses the transaction before it commits";
-        Failure::new(Class::Aborted, message, hint)
-    }
-
-    pub(crate) fn unfinished_rollback() -> Failure {
-        let message = "the transaction was rolled back, because a rollback to a savepoint was cancelled";
-        Failure {
-            retryable: true,
-            ..Failure::new(Class::Aborted, message, Hint::RetryTransaction.advice())
         }
     }
 
@@ -280,12 +237,20 @@ impl From<Error> for Failure {
         let (class, code, hint) = (class(&error), error.code(), error.hint());
         let message = base::log::chain(&error).to_string();
         let token = error.token().map(ToString::to_string);
+        let check = match &error {
+            Error::CheckFailed { index, current } => Some(Box::new(FailedCheck {
+                index: *index,
+                current: current.clone(),
+            })),
+            _ => None,
+        };
         Failure {
             class,
             reason: (code != ErrorCode::Other).then(|| code.name()),
             message,
             hint: match class {
                 Class::LeaseLost => "nothing was committed: stop the work that needs the lock, or acquire it again",
+                Class::CheckFailed => "nothing was changed: the error has the check and what its key holds",
                 _ if code == ErrorCode::Incomplete => INCOMPLETE_HINT,
                 _ if token.is_some() => "pass the error's token to `outcome` before you repeat the write",
                 _ => hint.advice(),
@@ -298,7 +263,7 @@ impl From<Error> for Failure {
                 | Error::Deadlock { key, .. } => Some(key),
                 _ => None,
             },
-            receipt: None,
+            check,
             token,
         }
     }
@@ -306,7 +271,11 @@ impl From<Error> for Failure {
 
 impl From<WatchError> for Failure {
     fn from(error: WatchError) -> Failure {
-        let is_too_large = matches!(error, WatchError::TransactionTooLarge { .. });
+        let code = match error {
+            WatchError::TransactionTooLarge { .. } => Some(ErrorCode::TooLarge),
+            WatchError::Invalid { .. } => Some(ErrorCode::Invalid),
+            _ => None,
+        };
         let (class, hint) = match error {
             WatchError::Client(error) => return error.into(),
             WatchError::CheckpointTooOld { .. } | WatchError::HistoryErased { .. } => {
@@ -316,7 +285,7 @@ impl From<WatchError> for Failure {
             _ => (Class::Refused, error.hint().advice()),
         };
         Failure {
-            reason: is_too_large.then(|| ErrorCode::TooLarge.name()),
+            reason: code.map(ErrorCode::name),
             ..Failure::new(class, error.to_string(), hint)
         }
     }
@@ -328,6 +297,8 @@ fn class(error: &Error) -> Class {
         Error::DeadlineExceeded { .. } => Class::Deadline,
         Error::PdUnreachable { .. } | Error::Region { .. } => Class::Retryable,
         Error::WriteConflict { .. } => Class::Conflict,
+        Error::Aborted { .. } if error.is_conflict() => Class::Conflict,
+        Error::CheckFailed { .. } => Class::CheckFailed,
         Error::Locked { .. } => Class::Locked,
         Error::Deadlock { .. } => Class::Deadlock,
         Error::RolledBack { .. } | Error::Aborted { .. } => Class::Aborted,
@@ -388,7 +359,7 @@ mod tests {
         let late = Failure::from(Error::DeadlineExceeded {
             deadline: std::time::Duration::from_secs(1),
             attempts: 3,
-            last: Some(Box::new(Error::Refused { message: "cause".into() })),
+            last: Some(Box::new(Error::from_store("cause"))),
         });
         assert_eq!(late.class, Class::Deadline);
         assert!(late.message.contains("cause"), "{}", late.message);

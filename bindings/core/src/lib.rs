@@ -21,20 +21,23 @@ mod scan;
 mod txn;
 mod watch;
 
-pub use batch::{Expiry, check, mutation};
+pub use batch::{check, expiry, mutation};
 pub use bytes::Bytes;
 pub use call::{
     Attended, Call, is_library_thread, poll_once, prepare, spawn, start, start_attended, start_together, wait, wait_for,
     wake_for_completions,
 };
-pub use client::{Applied, Change, ChangeDetails, ChangeKind, Check, Entry, Mutation, Outcome as CommitOutcome, ReadFrom, tuple};
-pub use failure::{Class, Failure};
+pub use client::{
+    Applied, Change, ChangeBatch, ChangeKind, Check, Checkpoint, Entry, Expiry, Mutation, Outcome as CommitOutcome, ReadFrom,
+    tuple,
+};
+pub use failure::{Class, FailedCheck, Failure};
 pub use lease::Lease;
 pub use raw::Raw;
-pub use reply::{Outcome, Reply, rounded_expiry_ms, ttl_seconds};
+pub use reply::{Outcome, Reply, ttl_seconds};
 pub use scan::{Scan, ScanRequest};
-pub use txn::{Receipt, Snap, Txn, Txns};
-pub use watch::{Changes, Watch};
+pub use txn::{Snap, Txn, Txns};
+pub use watch::{Watch, checkpoint_text};
 
 /// Returns the keys that start with `prefix`.
 pub fn prefix_range(prefix: Bytes) -> client::KeyRange {

@@ -3,11 +3,11 @@
 use std::str::FromStr;
 use std::time::Duration;
 
+use base::TimeSpan;
 use base::secret::{hide, is_key_text};
-use base::{TimeSpan, Ts};
 use client::{
-    Api, ClientOptions, Isolation, KeyRange, Keyspace, LeaseOptions, LockWait, Profile, ReadFrom, RunOptions, ScanOptions,
-    TlsOptions, TxnOptions, WatchOptions,
+    Api, ClientOptions, Isolation, KeyRange, Keyspace, LeaseOptions, LockWait, Profile, ReadFrom, RunOptions, TlsOptions,
+    TxnOptions, WatchOptions,
 };
 
 use crate::Failure;
@@ -40,6 +40,7 @@ pub fn client(text: &str) -> Result<ClientOptions, Failure> {
             "batch-commands" => options.batch_commands = flag(name, value)?,
             "connections" => options.connections = connections(name, value)?,
             "retry-undetermined" => options.retry_undetermined = flag(name, value)?,
+            "serializable" => options.isolation = isolation_of(name, value)?,
             "answer-bytes-max" => options.answer_bytes_max = parse(name, value, "a number of bytes")?,
             "ca" => ca = value,
             "cert" => cert = value,
@@ -47,7 +48,8 @@ pub fn client(text: &str) -> Result<ClientOptions, Failure> {
             _ => {
                 return Err(unknown(
                     name,
-                    "deadline, keyspace, keyspace-id, batch-commands, connections, retry-undetermined, answer-bytes-max, ca, cert, key",
+                    "deadline, keyspace, keyspace-id, batch-commands, connections, retry-undetermined, answer-bytes-max, serializable, \
+                     ca, cert, key",
                 ));
             }
         }
@@ -90,8 +92,7 @@ fn set_txn_option(
 ) -> Result<(), Failure> {
     match name {
         "pessimistic" => options.pessimistic = flag(name, value)?,
-        "serializable" if flag(name, value)? => *isolation = Some(Isolation::Serializable),
-        "serializable" => *isolation = Some(Isolation::Snapshot),
+        "serializable" => *isolation = Some(isolation_of(name, value)?),
         "async-commit" => options.async_commit = flag(name, value)?,
         "one-phase" => options.one_phase = flag(name, value)?,
         "causal" => options.causal = flag(name, value)?,
@@ -130,13 +131,14 @@ pub fn watch(mut range: KeyRange, text: &str) -> Result<(KeyRange, WatchOptions)
     let mut options = WatchOptions::default();
     for (name, value) in pairs(text)? {
         match name {
-            "after" => options.after = Some(Ts(parse(name, value, "a timestamp")?)),
+            "after" => options.after = Some(parse(name, value, "a checkpoint or a timestamp")?),
             "snapshot" => options.snapshot = flag(name, value)?,
             "old-values" => options.old_values = flag(name, value)?,
             "progress-interval" => options.progress_interval = time(name, value)?,
             "buffer-bytes-max" => options.buffer_bytes_max = parse(name, value, "a number of bytes")?,
             "split-transactions" => options.split_transactions = flag(name, value)?,
             "skip-erased" => options.skip_erased = flag(name, value)?,
+            "accept-omissions" => options.accept_omissions = flag(name, value)?,
             "name" => options.name = value.to_owned(),
             "match" => {
                 range = match value {
@@ -152,7 +154,8 @@ pub fn watch(mut range: KeyRange, text: &str) -> Result<(KeyRange, WatchOptions)
             _ => {
                 return Err(unknown(
                     name,
-                    "after, snapshot, old-values, progress-interval, buffer-bytes-max, split-transactions, skip-erased, name, match",
+                    "after, snapshot, old-values, progress-interval, buffer-bytes-max, split-transactions, skip-erased, \
+                     accept-omissions, name, match",
                 ));
             }
         }
@@ -169,19 +172,6 @@ pub fn read_from(text: &str) -> Result<ReadFrom, Failure> {
         _ => Err(Failure::configuration(format!(
             "read-from={text}: expected leader, replica or stale"
         ))),
-    }
-}
-
-/// Builds scan options. A limit of 0 means no limit.
-pub fn scan(limit: u64, reverse: bool, keys_only: bool) -> ScanOptions {
-    let limit = match usize::try_from(limit) {
-        Ok(0) | Err(_) => usize::MAX,
-        Ok(limit) => limit,
-    };
-    ScanOptions {
-        limit,
-        reverse,
-        keys_only,
     }
 }
 
@@ -224,6 +214,14 @@ fn parse<T: FromStr>(name: &str, value: &str, expected: &str) -> Result<T, Failu
 
 fn flag(name: &str, value: &str) -> Result<bool, Failure> {
     parse(name, value, "true or false")
+}
+
+fn isolation_of(name: &str, value: &str) -> Result<Isolation, Failure> {
+    Ok(if flag(name, value)? {
+        Isolation::Serializable
+    } else {
+        Isolation::Snapshot
+    })
 }
 
 fn time(name: &str, value: &str) -> Result<Duration, Failure> {

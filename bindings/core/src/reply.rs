@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use client::{Applied, Checksum, Entry, ExactEntry, Pair, Swap, Ttl};
+use client::{Applied, ChangeBatch, Checksum, Entry, Pair, Swap, Ttl};
 
-use crate::{Changes, CommitOutcome, Failure, Lease, Raw, Txn, Txns, Watch};
+use crate::{CommitOutcome, Failure, Lease, Raw, Txn, Txns, Watch};
 
 pub type Outcome = Result<Reply, Failure>;
 
@@ -20,7 +20,7 @@ pub enum Reply {
     /// The next pairs of a scan. An empty page ends the scan.
     Page(Vec<Pair>),
     /// Entries in key order, or the next entries of a scan. An empty page ends the scan.
-    Entries(Vec<ExactEntry>),
+    Entries(Vec<Entry>),
     Applied(Applied),
     /// The outcome of a commit that was undetermined.
     Settled(CommitOutcome),
@@ -38,7 +38,7 @@ pub enum Reply {
     Txn(Txn),
     Watch(Watch),
     /// The next changes of a watch.
-    Batch(Arc<Changes>),
+    Batch(Arc<ChangeBatch>),
 }
 
 /// Returns the remaining seconds, or `None` if the key never expires.
@@ -47,9 +47,4 @@ pub fn ttl_seconds(ttl: Ttl) -> Option<u64> {
         Ttl::Forever => None,
         Ttl::Left(left) => Some(left.as_secs()),
     }
-}
-
-/// Returns the expiry of a failed check's entry in milliseconds. The client knows it only rounded up to a whole second.
-pub fn rounded_expiry_ms(entry: &Entry) -> Option<u64> {
-    entry.expires_at.map(|seconds| seconds.saturating_mul(1000))
 }

@@ -2,14 +2,14 @@
 
 use std::sync::{Arc, OnceLock, Weak};
 
-use client::{Error, ExactEntry, Hint, KeyRange, Pair, ScanOptions};
+use client::{Entry, Error, Hint, KeyRange, Pair, ScanOptions};
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use futures::{FutureExt, StreamExt};
 use tokio::sync::Mutex;
 
 use crate::local::Local;
-use crate::{Failure, Outcome, Reply, options};
+use crate::{Failure, Outcome, Reply};
 
 type Items<T> = BoxStream<'static, Result<T, Error>>;
 
@@ -24,11 +24,15 @@ pub struct ScanRequest {
 }
 
 impl ScanRequest {
-    /// The half-open range from `start` to `end` (empty: no bound), at most `limit` pairs (0: all).
+    /// The half-open range from `start` to `end` (empty: no bound), at most `limit` pairs.
     pub fn new(start: crate::Bytes, end: crate::Bytes, limit: u64, reverse: bool, keys_only: bool) -> ScanRequest {
         ScanRequest {
             range: KeyRange { start, end },
-            options: options::scan(limit, reverse, keys_only),
+            options: ScanOptions {
+                limit: limit.try_into().unwrap_or(usize::MAX),
+                reverse,
+                keys_only,
+            },
         }
     }
 }
@@ -55,7 +59,7 @@ type Open = Box<dyn Fn() -> BoxFuture<'static, Result<Pages, Failure>> + Send + 
 /// An open scan, by the type of its items.
 pub(crate) enum Pages {
     Pairs(State<Pair>),
-    Entries(State<ExactEntry>),
+    Entries(State<Entry>),
 }
 
 pub(crate) struct State<T> {
@@ -135,10 +139,8 @@ impl Pages {
         Pages::Pairs(State::new(pairs, |pair: &Pair| pair.0.len() + pair.1.len()))
     }
 
-    pub fn entries(entries: Items<ExactEntry>) -> Pages {
-        Pages::Entries(State::new(entries, |exact: &ExactEntry| {
-            exact.entry.key.len() + exact.entry.value.len()
-        }))
+    pub fn entries(entries: Items<Entry>) -> Pages {
+        Pages::Entries(State::new(entries, |entry: &Entry| entry.key.len() + entry.value.len()))
     }
 }
 
@@ -233,14 +235,14 @@ mod tests {
 
     #[test]
     fn scan_that_failed_permanently_never_ends_normally() {
-        let scan = Scan::ready(stream::iter([pair("a"), Err(Error::Refused { message: "no".into() })]).boxed());
+        let scan = Scan::ready(stream::iter([pair("a"), Err(Error::from_store("no"))]).boxed());
         assert_eq!(page(&scan, 0).expect("read"), ["a"]);
         assert!((0..3).all(|_| page(&scan, 0).is_err()));
     }
 
     #[test]
     fn failure_is_reported_in_order_and_scan_resumes() {
-        let failed = || Err(Error::Refused { message: "no".into() });
+        let failed = || Err(Error::from_store("no"));
         let scan = Scan::ready(stream::iter([pair("a"), failed(), failed(), pair("b")]).boxed());
         assert_eq!(page(&scan, 0).expect("read"), ["a"]);
         assert!(page(&scan, 0).is_err());

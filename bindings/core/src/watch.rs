@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use client::{ChangeBatch, ChangeDetails, KeyRange, WatchError, WatchOptions};
+use client::{ChangeBatch, Checkpoint, KeyRange, WatchError, WatchOptions};
 use futures::StreamExt;
-use futures::stream::{self, BoxStream};
+use futures::stream::BoxStream;
 use tokio::sync::{Mutex, watch};
 
 use crate::local::{Client, Local};
@@ -14,13 +14,7 @@ use crate::{Failure, Outcome, Reply, options};
 #[derive(Clone)]
 pub struct Watch {
     handle: Arc<Local<Handle>>,
-    start: u64,
-}
-
-/// A batch, and the details of each of its changes.
-pub struct Changes {
-    pub batch: ChangeBatch,
-    pub details: Vec<ChangeDetails>,
+    start: Checkpoint,
 }
 
 struct Handle {
@@ -30,9 +24,9 @@ struct Handle {
 
 struct State {
     /// The failure that ended the watch, once there is one.
-    batches: Result<BoxStream<'static, Result<Changes, WatchError>>, Failure>,
+    batches: Result<BoxStream<'static, Result<ChangeBatch, WatchError>>, Failure>,
     /// The last batch, and the number of batches so far.
-    last: Option<Arc<Changes>>,
+    last: Option<Arc<ChangeBatch>>,
     count: u64,
 }
 
@@ -48,15 +42,10 @@ impl Watch {
         let watch = open(handle.get()?, range, options).await?;
         // The client may have been closed just before it knew of this watch.
         handle.get()?;
-        let start = watch.checkpoint().0;
-        let batches = stream::unfold(watch, |mut watch| async move {
-            let (batch, details) = (watch.next().await?, watch.details().to_vec());
-            Some((batch.map(|batch| Changes { batch, details }), watch))
-        });
-        Ok(Reply::Watch(Watch::of(start, batches.boxed())))
+        Ok(Reply::Watch(Watch::of(watch.checkpoint(), watch.boxed())))
     }
 
-    fn of(start: u64, batches: BoxStream<'static, Result<Changes, WatchError>>) -> Watch {
+    fn of(start: Checkpoint, batches: BoxStream<'static, Result<ChangeBatch, WatchError>>) -> Watch {
         let state = State {
             batches: Ok(batches),
             last: None,
@@ -70,7 +59,7 @@ impl Watch {
     }
 
     /// Returns the checkpoint before the first batch.
-    pub fn start(&self) -> u64 {
+    pub fn start(&self) -> Checkpoint {
         self.start
     }
 
@@ -109,8 +98,13 @@ impl Watch {
     }
 }
 
+/// Returns the text from which a watch resumes, or `None` within a snapshot.
+pub fn checkpoint_text(checkpoint: Checkpoint) -> Option<String> {
+    (checkpoint.ts.0 > 0).then(|| checkpoint.to_string())
+}
+
 impl State {
-    async fn next(&mut self, received: Option<u64>) -> Result<Arc<Changes>, Failure> {
+    async fn next(&mut self, received: Option<u64>) -> Result<Arc<ChangeBatch>, Failure> {
         if let Some(last) = self
             .last
             .clone()
@@ -129,25 +123,22 @@ impl State {
 #[cfg(test)]
 mod tests {
     use base::Ts;
+    use futures::stream;
 
     use super::*;
     use crate::Class;
 
-    fn progress(checkpoint: u64) -> Result<Changes, WatchError> {
-        let batch = ChangeBatch {
+    fn progress(checkpoint: u64) -> Result<ChangeBatch, WatchError> {
+        Ok(ChangeBatch {
             changes: Vec::new(),
-            checkpoint: Ts(checkpoint),
+            checkpoint: Ts(checkpoint).into(),
             snapshot: false,
-        };
-        Ok(Changes {
-            batch,
-            details: Vec::new(),
         })
     }
 
     fn checkpoint(next: impl Future<Output = Outcome>) -> Result<u64, Class> {
         match crate::wait(next).map_err(|failure| failure.class)? {
-            Reply::Batch(changes) => Ok(changes.batch.checkpoint.0),
+            Reply::Batch(batch) => Ok(batch.checkpoint.ts.0),
             _ => panic!("not a batch"),
         }
     }
@@ -158,7 +149,10 @@ mod tests {
             checkpoint: Ts(2),
             oldest: Ts(3),
         };
-        let watch = Watch::of(0, stream::iter([progress(1), progress(2), Err(too_old)]).boxed());
+        let watch = Watch::of(
+            Checkpoint::default(),
+            stream::iter([progress(1), progress(2), Err(too_old)]).boxed(),
+        );
         let results = [0, 0, 1, 2, 2].map(|received| checkpoint(watch.next(Some(received))));
         assert_eq!(results, [Ok(1), Ok(1), Ok(2), Err(Class::TooOld), Err(Class::TooOld)]);
     }
@@ -166,7 +160,7 @@ mod tests {
     #[test]
     fn closing_or_freeing_ends_a_pending_read() {
         for is_freed in [false, true] {
-            let watch = Watch::of(0, stream::pending().boxed());
+            let watch = Watch::of(Checkpoint::default(), stream::pending().boxed());
             let mut next = Box::pin(watch.next(None));
             assert!(crate::poll_once(&mut next).is_none());
             if is_freed {

@@ -2,6 +2,7 @@
 #pragma once
 
 #include <ferrite/client.hpp>
+#include <ferrite/database.hpp>
 
 #include <charconv>
 #include <cstdlib>

@@ -12,10 +12,10 @@
 namespace {
 
 constexpr std::array<const char*, 2> items = {"inventory/apples", "inventory/pears"};
-const ferrite::range sold = {.start = "inventory/sold/", .end = "inventory/sold0"};
+const std::string sold = "inventory/sold/";
 
 /// Buys one of each item, or nothing.
-bool buy(ferrite::transaction& txn, long buyer) {
+bool buy(ferrite::txn& txn, long buyer) {
     std::array<long, items.size()> stock{};
     // All buyers lock the items in the same order, which prevents deadlocks.
     for (std::size_t at = 0; at < items.size(); at++) {
@@ -28,13 +28,13 @@ bool buy(ferrite::transaction& txn, long buyer) {
     for (std::size_t at = 0; at < items.size(); at++) {
         txn.put(items[at], std::to_string(stock[at] - 1)).get().value();
     }
-    txn.insert(sold.start.str() + example::digits(buyer, 6), "one of each").get().value();
+    txn.insert(sold + example::digits(buyer, 6), "one of each").get().value();
     return true;
 }
 
 /// Resets the stock, and deletes the sales of an earlier run.
-void fill(ferrite::transaction& txn, long stock) {
-    txn.remove_range(sold.start, sold.end).get().value();
+void fill(ferrite::txn& txn, long stock) {
+    txn.remove_range(sold).get().value();
     for (const char* item : items) {
         txn.put(item, std::to_string(stock)).get().value();
     }
@@ -45,8 +45,8 @@ void fill(ferrite::transaction& txn, long stock) {
 int main(int count, char* arguments[]) {
     example::flags flags(count, arguments, {{"--stock", 20}, {"--buyers", 32}});
     long stock = flags.number("--stock"), buyers = flags.number("--buyers");
-    auto txns = ferrite::txn_client::connect(flags.pd(), flags.options()).get().value();
-    txns.run([&](ferrite::transaction& txn) { fill(txn, stock); }).value();
+    auto db = ferrite::open(flags.pd(), flags.options()).get().value();
+    db.run([&](ferrite::txn& txn) { fill(txn, stock); }).value();
 
     std::atomic<long> next = 0, served = 0;
     {
@@ -54,13 +54,13 @@ int main(int count, char* arguments[]) {
         for (int at = 0; at < 8; at++) {
             threads.emplace_back([&] {
                 for (long buyer = next++; buyer < buyers; buyer = next++) {
-                    served += txns.run([&](ferrite::transaction& txn) { return buy(txn, buyer); }, "pessimistic").value();
+                    served += db.run([&](ferrite::txn& txn) { return buy(txn, buyer); }, "pessimistic").value();
                 }
             });
         }
     }
     long records = 0;
-    ferrite::snapshot snapshot = txns.snapshot();
+    ferrite::view snapshot = db.snapshot();
     snapshot.scan(sold).for_each([&](ferrite::pair_view) { return ++records; }).value();
     example::expect(served == std::min(stock, buyers) && records == served, "as many are sold as there were, each to one buyer");
     for (const char* item : items) {

@@ -19,7 +19,7 @@ int main(int count, char* arguments[]) {
                 }
             }
             // A service would store the checkpoint, and resume with the option `after`.
-            return batch.checkpoint() < commit_ts;
+            return batch.checkpoint_ts() < commit_ts;
         })
         .value();
 }

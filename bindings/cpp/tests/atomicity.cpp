@@ -1,6 +1,6 @@
 // The C++ program of the atomicity test; see bindings/conformance/src/atomicity/mod.rs. Each transaction has a thread, and waits
 // both with get() and in coroutines.
-#include <ferrite/client.hpp>
+#include <ferrite/database.hpp>
 
 #include <cstdio>
 #include <functional>
@@ -54,11 +54,11 @@ struct script {
     }
 };
 
-void transact(const ferrite::txn_client& txns, const std::string& request) {
+void transact(const ferrite::database& db, const std::string& request) {
     std::vector<std::string> words = split(request, ' ');
     auto field = [&](std::size_t at) { return split(words.at(at), '=').at(1); };
     std::string options = "deadline=" + field(2) + "ms,lock-wait=" + field(3) + "ms" + (field(4) == "1" ? ",pessimistic" : "");
-    ferrite::transaction txn = txns.begin(options).get().value();
+    ferrite::txn txn = db.begin(options).get().value();
     script script;
     std::uint64_t savepoint = 0;
     for (const std::string& text : split(field(5), ',')) {
@@ -97,8 +97,8 @@ void transact(const ferrite::txn_client& txns, const std::string& request) {
 }  // namespace
 
 int main(int count, char* arguments[]) {
-    auto txns = ferrite::txn_client::connect(arguments[count - 1], "keyspace=DEFAULT,deadline=60s").get().value();
+    auto db = ferrite::open(arguments[count - 1], "keyspace=DEFAULT,deadline=60s").get().value();
     for (std::string request; std::getline(std::cin, request);) {
-        std::thread([&txns, request] { transact(txns, request); }).detach();
+        std::thread([&db, request] { transact(db, request); }).detach();
     }
 }

@@ -18,7 +18,7 @@ void check(bool condition, const char* expectation) {
 ferrite::task<ferrite::done> finish(ferrite::call<ferrite::done> call) { co_return (co_await call).value(); }
 
 /// Continues on a library thread after `gate`, and then blocks for a call and a task that cannot complete.
-ferrite::task<bool> block(ferrite::call<ferrite::done> gate, ferrite::transaction& waiter) {
+ferrite::task<bool> block(ferrite::call<ferrite::done> gate, ferrite::txn& waiter) {
     (co_await gate).value();
     auto blocked = waiter.put("idiom/held", "").get();
     try {
@@ -29,9 +29,9 @@ ferrite::task<bool> block(ferrite::call<ferrite::done> gate, ferrite::transactio
     co_return false;
 }
 
-void blocking_on_library_thread_fails(const ferrite::txn_client& txns) {
-    auto begin = [&] { return txns.begin("pessimistic").get().value(); };
-    ferrite::transaction holder = begin(), gatekeeper = begin(), waiter = begin();
+void blocking_on_library_thread_fails(const ferrite::database& db) {
+    auto begin = [&] { return db.begin("pessimistic").get().value(); };
+    ferrite::txn holder = begin(), gatekeeper = begin(), waiter = begin();
     holder.put("idiom/held", "").get().value();
     gatekeeper.put("idiom/gate", "").get().value();
     ferrite::task<bool> task = block(waiter.put("idiom/gate", ""), waiter);
@@ -48,11 +48,11 @@ void abandon(ferrite::call<T> read, int attempt) {
     }
 }
 
-void destroyed_reads_lose_nothing(const ferrite::txn_client& txns) {
-    ferrite::watch watch = txns.watch_prefix("idiom/read/").get().value();
+void destroyed_reads_lose_nothing(const ferrite::database& db) {
+    ferrite::watch watch = db.watch("idiom/read/").get().value();
     for (int attempt = 0; attempt < 10; attempt++) {
         std::string key = "idiom/read/" + std::to_string(attempt);
-        ferrite::transaction txn = txns.begin().get().value();
+        ferrite::txn txn = db.begin().get().value();
         txn.put(key, "").get().value();
         txn.commit().get().value();
 
@@ -61,7 +61,7 @@ void destroyed_reads_lose_nothing(const ferrite::txn_client& txns) {
         watch.for_each([&](const ferrite::change_batch& batch) { return batch.empty() || (changed = batch[0].key.str()).empty(); }).value();
         check(changed == key, "the watch delivers every change");
 
-        ferrite::scan scan = txns.snapshot().scan_prefix("idiom/read/");
+        ferrite::scan scan = db.snapshot().scan("idiom/read/");
         abandon(scan.next(1), attempt);
         int count = 0;
         scan.for_each([&](ferrite::pair_view) { return ++count > 0; }).value();
@@ -69,32 +69,32 @@ void destroyed_reads_lose_nothing(const ferrite::txn_client& txns) {
     }
 }
 
-void blocking_run_commits_only_a_function_that_succeeds(const ferrite::txn_client& txns) {
+void blocking_run_commits_only_a_function_that_succeeds(const ferrite::database& db) {
     int calls = 0;
-    txns.run([&](ferrite::transaction& txn) {
+    db.run([&](ferrite::txn& txn) {
         txn.get("idiom/run").get().value();
         if (calls++ == 0) {
-            txns.apply({}, {ferrite::mutation::put("idiom/run", "batch")}).get().value();
+            db.apply({}, {ferrite::mutation::put("idiom/run", "batch")}).get().value();
         }
         txn.put("idiom/run", "function").get().value();
     }).value();
     check(calls >= 2, "a conflict is retried");
 
-    ferrite::result<ferrite::done> returned = txns.run([](ferrite::transaction& txn) {
+    ferrite::result<ferrite::done> returned = db.run([](ferrite::txn& txn) {
         txn.put("idiom/run", "returned").get().value();
         return txn.insert("idiom/run", "").get();
     });
     check(!returned && returned.error().kind == ferrite::kind::exists, "a returned error fails the run");
     try {
-        txns.run([](ferrite::transaction& txn) -> int {
+        db.run([](ferrite::txn& txn) -> int {
             txn.put("idiom/run", "thrown").get().value();
             throw std::out_of_range("own");
         }).value();
         check(false, "the function's exception is rethrown");
     } catch (const std::out_of_range&) {
     }
-    auto read = [](ferrite::transaction& txn) { return txn.get("idiom/run").get().value().value().str(); };
-    check(txns.run(read).value() == "function", "a function that fails commits nothing");
+    auto read = [](ferrite::txn& txn) { return txn.get("idiom/run").get().value().value(); };
+    check(db.run(read).value() == "function", "a function that fails commits nothing");
 }
 
 void open_commits_only_after_all_results_were_retrieved(const ferrite::database& db) {
@@ -143,15 +143,13 @@ void pack_converts_the_types_of_a_program() {
 }  // namespace
 
 int main(int count, char* arguments[]) {
-    auto txns = ferrite::txn_client::connect(arguments[count - 1], "deadline=20s").get().value();
-    blocking_on_library_thread_fails(txns);
-    destroyed_reads_lose_nothing(txns);
-    blocking_run_commits_only_a_function_that_succeeds(txns);
-    txns.close();
-    check(txns.timestamp().get().error().kind == ferrite::kind::closed, "a closed client rejects calls");
-
-    ferrite::database db = ferrite::open(arguments[count - 1], "deadline=20s").get().value();
+    auto db = ferrite::open(arguments[count - 1], "deadline=20s").get().value();
+    blocking_on_library_thread_fails(db);
+    destroyed_reads_lose_nothing(db);
+    blocking_run_commits_only_a_function_that_succeeds(db);
     open_commits_only_after_all_results_were_retrieved(db);
     open_throws_a_conflict_as_its_own_type(db);
     pack_converts_the_types_of_a_program();
+    db.close();
+    check(db.timestamp().get().error().kind == ferrite::kind::closed, "a closed database rejects calls");
 }

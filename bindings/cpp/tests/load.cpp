@@ -3,6 +3,7 @@
 //
 //   load ENDPOINTS KEYSPACE MODE IN_FLIGHT AMOUNT PREFIX
 #include <ferrite/client.hpp>
+#include <ferrite/database.hpp>
 
 #include <algorithm>
 #include <atomic>
@@ -42,7 +43,7 @@ struct detached {
 
 struct clients {
     ferrite::raw_client raw;
-    ferrite::txn_client txns;
+    ferrite::database db;
     std::string prefix;
 };
 
@@ -83,7 +84,7 @@ detached work(const clients& with, const std::vector<std::string>& all, bench_st
             failed = !(co_await with.raw.put(all[random % keys], filling));
         } else {
             std::string pair = with.prefix + "/t/" + std::to_string(worker) + "/" + std::to_string(random % 100);
-            auto txn = co_await with.txns.begin();
+            auto txn = co_await with.db.begin();
             failed = !txn || !(co_await txn->put(pair + "/a", filling)) || !(co_await txn->put(pair + "/b", filling)) ||
                      !(co_await txn->commit());
         }
@@ -135,16 +136,20 @@ struct soak_state {
     std::atomic<int> working{0};
 };
 
-void must_be(const std::string& key, const std::optional<ferrite::value>& found, const std::optional<std::string>& wanted) {
-    if (found.has_value() != wanted.has_value() || (found && found->str() != *wanted)) {
-        std::cerr << key << " is " << (found ? found->str() : "not there") << ", wanted " << wanted.value_or("nothing") << "\n";
+void must_be(const std::string& key, const std::optional<std::string>& found, const std::optional<std::string>& wanted) {
+    if (found != wanted) {
+        std::cerr << key << " is " << found.value_or("not there") << ", wanted " << wanted.value_or("nothing") << "\n";
         std::_Exit(1);
     }
 }
 
+void must_be(const std::string& key, const std::optional<ferrite::value>& found, const std::optional<std::string>& wanted) {
+    must_be(key, found.transform([](const ferrite::value& value) { return std::string(value.str()); }), wanted);
+}
+
 // Increments both keys of a pair in a transaction.
 ferrite::task<std::optional<ferrite::error>> count_up(const clients& with, std::string pair, unsigned long count) {
-    auto txn = co_await with.txns.begin();
+    auto txn = co_await with.db.begin();
     if (!txn) {
         co_return txn.error();
     }
@@ -238,7 +243,7 @@ int main(int count, char* arguments[]) {
     std::string endpoints = arguments[1], keyspace = arguments[2], mode = arguments[3];
     std::string options = keyspace == "-" ? "deadline=20s" : "deadline=20s,keyspace=" + keyspace;
     clients with{ferrite::raw_client::connect(endpoints, options).get().value(),
-                 ferrite::txn_client::connect(endpoints, options).get().value(), arguments[6]};
+                 ferrite::open(endpoints, options).get().value(), arguments[6]};
     if (mode == "soak") {
         soak(with, std::atoi(arguments[4]), std::strtoul(arguments[5], nullptr, 10));
     } else {

@@ -1,7 +1,8 @@
-// What the conformance runners share; see bindings/conformance/src/protocol.rs. Each operation runs as a coroutine. A runner is
-// one source file, so this header has definitions.
+// The protocol of the conformance runner; see bindings/conformance/src/protocol.rs. Each operation runs as a coroutine. The
+// runner is one source file, so this header has definitions.
 #pragma once
 
+#include <ferrite/client.hpp>
 #include <ferrite/database.hpp>
 
 #include <condition_variable>
@@ -14,9 +15,7 @@
 namespace runner {
 
 using line = std::map<std::string, std::string>;
-using handle = std::variant<std::shared_ptr<ferrite::raw_client>, std::shared_ptr<ferrite::txn_client>,
-                            std::shared_ptr<ferrite::snapshot>, std::shared_ptr<ferrite::transaction>,
-                            std::shared_ptr<ferrite::watch>, std::shared_ptr<ferrite::lease>,
+using handle = std::variant<std::shared_ptr<ferrite::raw_client>, std::shared_ptr<ferrite::watch>, std::shared_ptr<ferrite::lease>,
                             std::shared_ptr<ferrite::database>, std::shared_ptr<ferrite::view>, std::shared_ptr<ferrite::txn>>;
 
 std::mutex guard;
@@ -138,10 +137,10 @@ std::string text_of(const ferrite::pairs& pairs) {
     return " pairs=" + text;
 }
 
+std::string millis(std::optional<ferrite::time_ms> time) { return std::to_string(time ? time->time_since_epoch().count() : 0); }
 void add(std::string& text, const ferrite::entry& entry) {
-    auto expires_at = entry.expires_at.value_or(std::chrono::sys_seconds{}).time_since_epoch().count();
     add(text, ferrite::pair_view{entry.key, entry.value});
-    text.append(":").append(std::to_string(entry.commit_ts)).append(":").append(std::to_string(expires_at));
+    text.append(":").append(std::to_string(entry.commit_ts)).append(":").append(millis(entry.expires_at));
 }
 std::string text_of(const std::vector<ferrite::entry>& entries) {
     std::string text;
@@ -153,18 +152,17 @@ std::string text_of(const std::vector<ferrite::entry>& entries) {
 std::string text_of(const std::optional<ferrite::entry>& entry) {
     return entry ? text_of(std::vector<ferrite::entry>(1, *entry)) : " entries=";
 }
-std::string millis(std::optional<ferrite::time_ms> time) { return std::to_string(time ? time->time_since_epoch().count() : 0); }
-std::string text_of(const std::optional<ferrite::exact_entry>& entry) { return " number=" + millis(entry.value().expires_at_ms); }
-std::string text_of(const ferrite::applied& applied) {
-    if (!applied.committed) {
-        return " failed=" + std::to_string(applied.failed_check) + text_of(applied.current);
-    }
+std::string text_of(const ferrite::committed& committed) {
     std::string text;
-    for (std::int64_t counter : applied.counters) {
+    for (std::int64_t counter : committed.counters) {
         text += text.empty() ? "" : ",";
         text += std::to_string(counter);
     }
-    return text_of(applied.commit_ts) + " counters=" + text;
+    return text_of(committed.commit_ts) + " counters=" + text;
+}
+std::string failed_text(const auto& failed) { return " failed=" + std::to_string(failed.failed_check) + text_of(failed.current); }
+std::string text_of(const ferrite::applied& applied) {
+    return applied.committed ? text_of(ferrite::committed{applied.commit_ts, applied.counters}) : failed_text(applied);
 }
 std::string text_of(const ferrite::outcome& outcome) {
     static const char* const states[] = {"", "committed", "rolled_back", "too_old"};
@@ -174,22 +172,20 @@ std::string text_of(const ferrite::outcome& outcome) {
 std::string text_of(const ferrite::change_batch& batch) {
     static const char* const kinds[] = {"put", "delete", "delete_range", "ingest"};
     std::string text;
-    for (std::size_t at = 0; const ferrite::change_view& change : batch) {
-        auto expires_at = change.expires_at.value_or(std::chrono::sys_seconds{}).time_since_epoch().count();
+    for (const ferrite::change_view& change : batch) {
         text += std::string(text.empty() ? "" : ",") + kinds[static_cast<int>(change.kind)] + ":" + hex(change.key) + ":" +
                 hex(change.end_key) + ":" + hex(change.value) + ":" + (change.old_value ? hex(*change.old_value) : "-") + ":" +
-                std::to_string(change.commit_ts) + ":" + std::to_string(change.start_ts) + ":" + std::to_string(expires_at);
-        text.append(":").append(millis(batch.expires_at_ms(at))).append(batch.is_expiry(at) ? ":1" : ":0");
-        text.append(":").append(std::to_string(batch.value_ts(at)));
-        at++;
+                std::to_string(change.commit_ts) + ":" + std::to_string(change.start_ts) + ":" + millis(change.expires_at);
+        text.append(change.is_expiry ? ":1" : ":0");
     }
-    return text_of(batch.checkpoint()) + " snapshot=" + (batch.is_snapshot() ? "true" : "false") + " changes=" + text;
+    return text_of(batch.checkpoint_ts()) + " checkpoint=" + batch.checkpoint().value_or("") +
+           " snapshot=" + (batch.is_snapshot() ? "true" : "false") + " changes=" + text;
 }
 
 std::string text_of(const ferrite::error& error) {
     return " error class=" + std::string(error.name()) + " retryable=" + (error.retryable ? "true" : "false") + " hint=" +
            hex(error.hint) + " message=" + hex(error.message) + " reason=" + error.reason +
-           (error.token ? " token=" + *error.token : "");
+           (error.token ? " token=" + *error.token : "") + (error.kind == ferrite::kind::check_failed ? failed_text(error) : "");
 }
 
 // A detached coroutine, whose result is not awaited.
@@ -246,7 +242,7 @@ template <class T>
 auto keeping(const std::string& name) {
     return [name](T& opened) {
         std::string text;
-        if constexpr (std::is_same_v<T, ferrite::watch>) text = text_of(opened.start());
+        if constexpr (std::is_same_v<T, ferrite::watch>) text = text_of(opened.start_ts()) + " checkpoint=" + opened.start().value_or("");
         if constexpr (std::is_same_v<T, ferrite::lease>) text = text_of(opened.token());
         store(name, std::make_shared<T>(std::move(opened)));
         return text;
@@ -276,10 +272,6 @@ detached answer_scan(std::string id, ferrite::scan scan, std::size_t stop) {
     ended(id, " ok pairs=" + text);
 }
 
-std::chrono::sys_seconds time_of(const std::string& text) {
-    return std::chrono::sys_seconds(std::chrono::seconds(std::stoll(text)));
-}
-
 ferrite::time_ms time_ms_of(const std::string& text) { return ferrite::time_ms(std::chrono::milliseconds(std::stoll(text))); }
 
 std::shared_ptr<ferrite::lease> lease_of(const line& line, const std::string& name = "lease") {
@@ -305,26 +297,28 @@ ferrite::mutation mutation_of(const std::vector<std::string>& fields) {
                                  : kind == "add"    ? ferrite::mutation::add(key, operand)
                                  : kind == "min"    ? ferrite::mutation::min(key, operand)
                                                     : ferrite::mutation::max(key, operand);
-    if (fields.at(6) == "1" && fields.at(5) != "0") return std::move(mutation).until_ms(time_ms_of(fields.at(5)));
-    if (fields.at(6) == "1") return std::move(mutation).with_ttl_ms(std::chrono::milliseconds(std::stoll(fields.at(4))));
     if (fields.at(4) != "0") return std::move(mutation).with_ttl(std::chrono::milliseconds(std::stoll(fields.at(4))));
-    if (fields.at(5) != "0") return std::move(mutation).until(time_of(fields.at(5)));
+    if (fields.at(5) != "0") return std::move(mutation).until(time_ms_of(fields.at(5)));
     return mutation;
 }
 
-ferrite::call<ferrite::applied> start_apply(const auto& client, const line& line) {
+std::vector<ferrite::check> checks_of(const line& line) {
     std::vector<ferrite::check> checks;
-    std::vector<ferrite::mutation> mutations;
     for (const std::string& text : list(get(line, "checks"))) {
         checks.push_back(check_of(list(text, ':')));
-    }
-    for (const std::string& text : list(get(line, "mutations"))) {
-        mutations.push_back(mutation_of(list(text, ':')));
     }
     if (line.contains("lease")) {
         checks.push_back(lease_of(line)->guard());
     }
-    return client.apply(checks, mutations);
+    return checks;
+}
+
+std::vector<ferrite::mutation> mutations_of(const line& line) {
+    std::vector<ferrite::mutation> mutations;
+    for (const std::string& text : list(get(line, "mutations"))) {
+        mutations.push_back(mutation_of(list(text, ':')));
+    }
+    return mutations;
 }
 
 // Serves operations from standard input until it ends. `operate` returns false for one that it does not know.

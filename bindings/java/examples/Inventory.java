@@ -1,11 +1,10 @@
+import io.ferrite.client.Database;
 import io.ferrite.client.FerriteException;
 import io.ferrite.client.Options;
-import io.ferrite.client.Pair;
 import io.ferrite.client.Scan;
 import io.ferrite.client.ScanOptions;
 import io.ferrite.client.Snapshot;
-import io.ferrite.client.Transaction;
-import io.ferrite.client.TxnClient;
+import io.ferrite.client.Txn;
 import java.nio.charset.StandardCharsets;
 import java.time.Duration;
 import java.util.ArrayList;
@@ -34,8 +33,8 @@ public final class Inventory {
     }
 
     /** Resets the stock, and deletes the sales of an earlier run. */
-    private static void fill(TxnClient txns, int stock) throws Exception {
-        txns.run(txn -> {
+    private static void fill(Database db, int stock) throws Exception {
+        db.run(txn -> {
             txn.deleteRange(SOLD.start(), SOLD.end());
             for (byte[] item : ITEMS) {
                 txn.put(item, bytes(Integer.toString(stock)));
@@ -45,7 +44,7 @@ public final class Inventory {
     }
 
     /** Buys one of each item, or nothing. */
-    private static boolean buy(Transaction txn, int buyer) throws FerriteException {
+    private static boolean buy(Txn txn, int buyer) throws FerriteException {
         List<Integer> stock = new ArrayList<>();
         // All buyers lock the items in the same order, which prevents deadlocks.
         for (byte[] item : ITEMS) {
@@ -62,15 +61,15 @@ public final class Inventory {
     }
 
     /** Returns the number of sales, and checks it against the remaining stock. */
-    private static int check(TxnClient txns, int stock) throws FerriteException {
+    private static int check(Database db, int stock) throws FerriteException {
         int sold = 0;
-        try (Snapshot snapshot = txns.snapshot(); Scan scan = snapshot.scan(SOLD)) {
+        try (Snapshot snapshot = db.snapshot(); Scan scan = snapshot.scan(SOLD)) {
             for (; scan.hasNext(); scan.next()) {
                 sold++;
             }
-            for (Pair left : snapshot.batchGet(ITEMS)) {
-                if (number(left.value()) != stock - sold) {
-                    throw new AssertionError(number(left.value()) + " left of " + new String(left.key(), StandardCharsets.UTF_8));
+            for (byte[] left : snapshot.getMany(ITEMS)) {
+                if (number(left) != stock - sold) {
+                    throw new AssertionError(number(left) + " left after " + sold + " sales");
                 }
             }
         }
@@ -82,18 +81,18 @@ public final class Inventory {
         int stock = Integer.parseInt(flags.getOrDefault("--stock", "20"));
         int buyers = Integer.parseInt(flags.getOrDefault("--buyers", "32"));
         ExecutorService threads = Executors.newFixedThreadPool(8);
-        try (TxnClient txns = TxnClient.connect(flags.getOrDefault("--pd", "127.0.0.1:2379"), options(flags))) {
-            fill(txns, stock);
+        try (Database db = Database.open(flags.getOrDefault("--pd", "127.0.0.1:2379"), options(flags))) {
+            fill(db, stock);
             List<Future<Boolean>> bought = new ArrayList<>();
             for (int at = 0; at < buyers; at++) {
                 int buyer = at;
-                bought.add(threads.submit(() -> txns.run(Options.pessimistic(), txn -> buy(txn, buyer))));
+                bought.add(threads.submit(() -> db.run(Options.pessimistic(), txn -> buy(txn, buyer))));
             }
             int served = 0;
             for (Future<Boolean> one : bought) {
                 served += one.get() ? 1 : 0;
             }
-            int sold = check(txns, stock);
+            int sold = check(db, stock);
             if (sold != served || served != Math.min(stock, buyers)) {
                 throw new AssertionError(sold + " sold, " + served + " served");
             }

@@ -1,12 +1,11 @@
+import io.ferrite.client.Database;
 import io.ferrite.client.FerriteException;
 import io.ferrite.client.Kind;
 import io.ferrite.client.Options;
-import io.ferrite.client.Pair;
 import io.ferrite.client.Scan;
 import io.ferrite.client.ScanOptions;
 import io.ferrite.client.Snapshot;
-import io.ferrite.client.Transaction;
-import io.ferrite.client.TxnClient;
+import io.ferrite.client.Txn;
 import java.nio.charset.StandardCharsets;
 import java.time.Duration;
 import java.util.ArrayList;
@@ -30,7 +29,8 @@ import java.util.concurrent.Future;
 public final class TaskQueue {
     private static final String TODO = "queue/todo/";
     private static final String DONE = "queue/done/";
-    private static final Options TAKING = Options.pessimistic().lockWait(Duration.ZERO);
+    /** The lock protects a task. A serializable scan would conflict with every other worker. */
+    private static final Options TAKING = Options.pessimistic().lockWait(Duration.ZERO).with("serializable", false);
 
     private static byte[] bytes(String text) {
         return text.getBytes(StandardCharsets.UTF_8);
@@ -46,22 +46,20 @@ public final class TaskQueue {
     }
 
     /** Adds all tasks in one transaction, and deletes those of an earlier run. */
-    private static void add(TxnClient txns, int tasks) throws Exception {
-        txns.run(txn -> {
+    private static void add(Database db, int tasks) throws Exception {
+        db.run(txn -> {
             for (ScanOptions old : List.of(under(TODO), under(DONE))) {
                 txn.deleteRange(old.start(), old.end());
             }
-            List<Pair> pairs = new ArrayList<>();
             for (int task = 0; task < tasks; task++) {
-                pairs.add(new Pair(bytes(String.format("%s%06d", TODO, task)), bytes(Integer.toString(task))));
+                txn.put(String.format("%s%06d", TODO, task), Integer.toString(task));
             }
-            txn.batchPut(pairs);
             return null;
         });
     }
 
     /** Runs the first task that no other worker has locked. Returns false if the queue is empty. */
-    private static boolean takeOne(Transaction txn, int worker) throws FerriteException {
+    private static boolean takeOne(Txn txn, int worker) throws FerriteException {
         boolean isEmpty = true;
         try (Scan scan = txn.scan(under(TODO).withLimit(32))) {
             while (scan.hasNext()) {
@@ -80,21 +78,24 @@ public final class TaskQueue {
     }
 
     /** Locks and reads a task. Returns null if another worker has locked or completed it. */
-    private static byte[] lock(Transaction txn, byte[] key) throws FerriteException {
+    private static byte[] lock(Txn txn, byte[] key) throws FerriteException {
+        long savepoint = txn.savepoint();
         try {
             return txn.getForUpdate(key);
         } catch (FerriteException error) {
             if (error.kind() != Kind.LOCKED) {
                 throw error;
             }
+            // A failed lock would fail the commit.
+            txn.rollbackTo(savepoint);
             return null;
         }
     }
 
-    private static Void work(TxnClient txns, int worker) throws Exception {
+    private static Void work(Database db, int worker) throws Exception {
         boolean isLeft = true;
         while (isLeft) {
-            isLeft = txns.run(TAKING, txn -> takeOne(txn, worker));
+            isLeft = db.run(TAKING, txn -> takeOne(txn, worker));
         }
         return null;
     }
@@ -104,26 +105,26 @@ public final class TaskQueue {
         int tasks = Integer.parseInt(flags.getOrDefault("--tasks", "100"));
         int workers = Integer.parseInt(flags.getOrDefault("--workers", "8"));
         ExecutorService threads = Executors.newFixedThreadPool(workers);
-        try (TxnClient txns = TxnClient.connect(flags.getOrDefault("--pd", "127.0.0.1:2379"), options(flags))) {
-            add(txns, tasks);
+        try (Database db = Database.open(flags.getOrDefault("--pd", "127.0.0.1:2379"), options(flags))) {
+            add(db, tasks);
             List<Future<Void>> working = new ArrayList<>();
             for (int at = 0; at < workers; at++) {
                 int worker = at;
-                working.add(threads.submit(() -> work(txns, worker)));
+                working.add(threads.submit(() -> work(db, worker)));
             }
             for (Future<Void> one : working) {
                 one.get();
             }
-            check(txns, tasks);
+            check(db, tasks);
         } finally {
             threads.shutdown();
         }
     }
 
-    private static void check(TxnClient txns, int tasks) throws FerriteException {
+    private static void check(Database db, int tasks) throws FerriteException {
         int done = 0;
         Set<String> by = new HashSet<>();
-        try (Snapshot snapshot = txns.snapshot();
+        try (Snapshot snapshot = db.snapshot();
                 Scan results = snapshot.scan(under(DONE));
                 Scan left = snapshot.scan(under(TODO))) {
             for (; results.hasNext(); done++) {

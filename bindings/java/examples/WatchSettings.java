@@ -1,4 +1,3 @@
-import io.ferrite.client.Applied;
 import io.ferrite.client.Change;
 import io.ferrite.client.Database;
 import io.ferrite.client.Mutation;
@@ -18,8 +17,7 @@ public final class WatchSettings {
         try (Database db = Database.open(endpoints, Options.none().deadline(Duration.ofSeconds(20)));
                 Watch watch = db.watch(WatchOptions.prefix("settings/").withSnapshot())) {
             List<Mutation> mutations = List.of(Mutation.put("settings/color", "blue"), Mutation.delete("settings/size"));
-            // The batch has no check that could fail.
-            long commitTs = ((Applied.Committed) db.apply(List.of(), mutations)).commitTs();
+            long commitTs = db.apply(List.of(), mutations).commitTs();
 
             watch.forEach(batch -> {
                 for (Change change : batch.changes()) {
@@ -27,7 +25,7 @@ public final class WatchSettings {
                     System.out.println(change.keyText() + what);
                 }
                 // A service would store the checkpoint, and resume with WatchOptions.after.
-                return batch.checkpoint() < commitTs;
+                return batch.checkpointTs() < commitTs;
             });
         }
     }

@@ -3,22 +3,22 @@
 //
 //   inventory.js [--pd ADDRESSES] [--ca FILE --cert FILE --key FILE] [--stock N] [--buyers N]
 const { parseArgs } = require('node:util')
-const { TxnClient } = require('ferrite-client')
+const { open } = require('ferrite-client')
 
 const ITEMS = ['inventory/apples', 'inventory/pears']
 const SOLD = { start: 'inventory/sold/', end: 'inventory/sold0' }
 
 /** Resets the stock, and deletes the sales of an earlier run. */
-function fill(txns, stock) {
-  return txns.run(async (txn) => {
-    await txn.deleteRange(SOLD.start, SOLD.end)
-    await txn.batchPut(ITEMS.map((item) => [item, String(stock)]))
+function fill(db, stock) {
+  return db.run(async (txn) => {
+    await txn.deleteRange(SOLD)
+    await txn.putMany(ITEMS.map((item) => [item, String(stock)]))
   })
 }
 
 /** Buys one of each item, or nothing. */
-function buy(txns, buyer) {
-  return txns.run(async (txn) => {
+function buy(db, buyer) {
+  return db.run(async (txn) => {
     const stock = []
     // All buyers lock the items in the same order, which prevents deadlocks.
     for (const item of ITEMS) stock.push(Number((await txn.getForUpdate(item)) ?? 0))
@@ -30,17 +30,17 @@ function buy(txns, buyer) {
 }
 
 async function main({ pd = '127.0.0.1:2379', ca, cert, key, stock = '20', buyers = '32' }) {
-  const txns = await TxnClient.connect(pd, { deadline: 20_000, ca, cert, key })
-  await fill(txns, stock)
-  const served = (await Promise.all(Array.from({ length: Number(buyers) }, (_, buyer) => buy(txns, buyer)))).filter(Boolean).length
-  const snapshot = await txns.snapshot()
+  const db = await open(pd, { deadline: 20_000, ca, cert, key })
+  await fill(db, stock)
+  const served = (await Promise.all(Array.from({ length: Number(buyers) }, (_, buyer) => buy(db, buyer)))).filter(Boolean).length
+  const snapshot = await db.snapshot()
   let sold = 0
   for await (const _ of snapshot.scan(SOLD)) sold++
-  const left = (await snapshot.batchGet(ITEMS)).map(([, value]) => Number(value))
+  const left = (await snapshot.getMany(ITEMS)).map(Number)
   if (sold !== served || served !== Math.min(stock, buyers) || left.some((count) => count !== stock - sold))
     throw new Error(`${sold} sold, ${served} served, ${left} left`)
   console.log(`${served} of ${buyers} buyers served, ${left[0]} of each left`)
-  txns.close()
+  db.close()
 }
 
 const text = { type: 'string' }

@@ -7,12 +7,12 @@ async function main(endpoints = '127.0.0.1:2379') {
   const db = await open(endpoints, { text: true, deadline: 20_000 })
   const watch = await db.watch({ prefix: 'settings/', snapshot: true })
 
-  const { commitTs } = await db.applyOrThrow([], [Mutation.put('settings/color', 'blue'), Mutation.delete('settings/size')])
+  const { commitTs } = await db.apply([], [Mutation.put('settings/color', 'blue'), Mutation.delete('settings/size')])
 
   for await (const batch of watch) {
     for (const { kind, key, value } of batch.changes) console.log(kind === 'put' ? `${key} = ${value}` : `${key} was deleted`)
     // A service would store the checkpoint, and resume with `after: checkpoint`.
-    if (batch.checkpoint >= commitTs) break
+    if (batch.checkpointTs >= commitTs) break
   }
   db.close()
 }

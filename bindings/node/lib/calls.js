@@ -2,15 +2,15 @@
 // Starts calls and settles their promises. All queued results are fetched at once. Calls that are started in the same turn of the
 // event loop are submitted together.
 
-const { setImmediate, setInterval } = require('node:timers')
+const { setInterval } = require('node:timers')
 const { Library } = require('../ferrite.node')
 const { Frame, readNumber, writeNumber } = require('./wire')
 const { failure } = require('./errors')
 
 /** The calls in flight, by ID. */
 const calls = new Map()
-/** The same calls, by the handle that they act on. The reads of a scan count for its source. */
-const callsByOwner = new Map()
+/** Their number, by the handle that they act on. The reads of a scan count for its source. */
+const counts = new Map()
 let last = 0
 /** Keeps the process alive while calls are in flight, which the extension does not do. */
 const alive = setInterval(() => {}, 1 << 30).unref()
@@ -35,10 +35,10 @@ function finish(ends, end = ends.length) {
     const call = calls.get(id)
     if (call === undefined) continue
     calls.delete(id)
-    untrack(call)
+    count(call.owner, -1)
     const status = frame.byte()
     if (status === 0) call.resolve(frame.reply())
-    else call.reject(failure(status, frame, call.handle))
+    else call.reject(failure(status, frame))
   }
   if (calls.size === 0) alive.unref()
 }
@@ -50,7 +50,6 @@ const together = Buffer.allocUnsafe(1 << 16)
 let length = 0
 /** The handles of those operations. */
 const batched = new Set()
-let isHeldBack = false
 
 /** Submits the batched operations. */
 function handOver() {
@@ -60,31 +59,12 @@ function handOver() {
   batched.clear()
 }
 
-function endTurn() {
-  if (!isHeldBack) handOver()
-}
-
-/** Holds the batch back until Node has reported this turn's unhandled rejections, and then calls `done`. */
-function holdBack(done) {
-  isHeldBack = true
-  setImmediate(() => {
-    isHeldBack = false
-    done()
-    handOver()
-  })
-}
-
-/** Submits an operation ahead of the batch, and discards its result. */
-function overtake(handle, operation, args) {
-  native.submit(handle, operation, 0, args.pack())
-}
-
 /** Adds an operation to the batch that is submitted at the end of this turn. */
 function gather(handle, operation, id, args) {
   const size = 21 + args.size
   if (size > together.length - length) handOver()
   if (size > together.length) return submit(handle, operation, id, args)
-  if (length === 0) process.nextTick(endTurn)
+  if (length === 0) process.nextTick(handOver)
   let at = writeNumber(together, handle, length)
   at = together.writeUInt8(operation, at)
   at = writeNumber(together, id, at)
@@ -97,25 +77,20 @@ function gather(handle, operation, id, args) {
  * Starts an operation and returns a promise of its result. Aborting the signal cancels the request, and rejects the promise with
  * the signal's reason.
  */
-function start(handle, operation, args, signal, Type = Promise) {
-  return promise(gather, handle, operation, args, signal, Type, handle)
+function start(handle, operation, args, signal) {
+  return promise(gather, handle, operation, args, signal, handle)
 }
 
 /** Like `start`, but submits the operation now. Use it for operations that usually complete without waiting. */
-function quick(handle, operation, args, signal, Type = Promise, owner = handle) {
-  return promise(submit, handle, operation, args, signal, Type, owner)
-}
-
-/** Like `start`, for an operation whose result is not needed. */
-function post(handle, operation, args) {
-  gather(handle, operation, 0, args)
+function quick(handle, operation, args, signal, owner = handle) {
+  return promise(submit, handle, operation, args, signal, owner)
 }
 
 /** Runs an operation that never waits, and returns its result or throws its error. */
 function now(handle, operation, args) {
   const frame = new Frame(submit(handle, operation, 0, args), 12)
   const status = frame.byte()
-  if (status !== 0) throw failure(status, frame, handle)
+  if (status !== 0) throw failure(status, frame)
   return frame.reply()
 }
 
@@ -125,12 +100,11 @@ function submit(handle, operation, id, args) {
   return native.submit(handle, operation, id, args.pack())
 }
 
-function promise(begin, handle, operation, args, signal, Type, owner) {
+function promise(begin, handle, operation, args, signal, owner) {
   if (signal?.aborted) return Promise.reject(signal.reason)
   const id = ++last
-  let call
-  const result = new Type((resolve, reject) => {
-    call = { handle, owner, operation, signal, resolve, reject, result: undefined, onEnd: undefined }
+  return new Promise((resolve, reject) => {
+    const call = { owner, resolve, reject }
     if (signal !== undefined && signal !== null) {
       const abort = () => {
         handOver()
@@ -147,33 +121,27 @@ function promise(begin, handle, operation, args, signal, Type, owner) {
       }
     }
     calls.set(id, call)
+    count(owner, 1)
     try {
       const ended = begin(handle, operation, id, args)
       if (ended) finish(ended)
-      else track(call)
+      else if (calls.size === 1) alive.ref()
     } catch (error) {
       calls.delete(id)
+      count(owner, -1)
       reject(error)
     }
   })
-  call.result = result
-  return result
 }
 
-function track(call) {
-  if (!callsByOwner.has(call.owner)) callsByOwner.set(call.owner, new Set())
-  callsByOwner.get(call.owner).add(call)
-  if (calls.size === 1) alive.ref()
+function count(owner, change) {
+  const total = (counts.get(owner) ?? 0) + change
+  if (total === 0) counts.delete(owner)
+  else counts.set(owner, total)
 }
 
-function untrack(call) {
-  const owned = callsByOwner.get(call.owner)
-  if (owned?.delete(call) && owned.size === 0) callsByOwner.delete(call.owner)
-  call.onEnd?.()
-}
-
-/** Returns a handle's calls in flight, with their `operation`, `signal` and `result`. Set `onEnd` to learn of a completion. */
-const inFlight = (handle) => Array.from(callsByOwner.get(handle) ?? [])
+/** Returns whether a handle has a call in flight. */
+const isBusy = (handle) => counts.has(handle)
 
 /** Frees the handle of an object that is garbage collected without having been closed. */
 const handles = new FinalizationRegistry((handle) => native.free(handle))
@@ -205,4 +173,4 @@ class Held {
 /** Returns the number of live handles, for leak tests. */
 const held = () => Number(native.handles())
 
-module.exports = { start, quick, now, post, inFlight, holdBack, overtake, Held, held }
+module.exports = { start, quick, now, isBusy, Held, held }

@@ -65,14 +65,14 @@ class Decoder {
     }
   }
 
-  change({ kind, key, endKey, value, oldValue, valueTs, startTs, expiresAtMs, isExpiry }, decodeKey) {
+  change({ kind, key, endKey, value, oldValue, commitTs, startTs, expiresAtMs, isExpiry }, decodeKey) {
     return {
       kind,
       key: decodeKey(key),
       endKey: endKey.length === 0 ? undefined : decodeKey(endKey),
       value: kind === 'put' ? this.value(value) : undefined,
       oldValue: this.value(oldValue),
-      commitTs: valueTs,
+      commitTs,
       startTs,
       expiresAt: dateOf(expiresAtMs),
       isExpiry,
@@ -80,4 +80,4 @@ class Decoder {
   }
 }
 
-module.exports = { encodeKey, encodeRange, prefixEnd, Decoder }
+module.exports = { encodeKey, encodeRange, Decoder }

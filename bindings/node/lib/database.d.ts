@@ -1,7 +1,7 @@
 /** `open` and its database. `V` is the type of the values that are read: string with `text`, and else Buffer. */
 
 import type {
-  Bytes, CallOptions, Change, Check, ClientOptions, Committed, Lease, LockOptions, Mutation, Outcome, RunOptions, SnapshotOptions,
+  Bytes, CallOptions, Check, ClientOptions, Committed, Lease, LockOptions, Mutation, Outcome, RunOptions, SnapshotOptions,
   TransactionOptions, WatchOptions, tuple,
 } from '../index.js'
 
@@ -46,7 +46,7 @@ export interface WriteOptions extends CallOptions {
 }
 
 /** A value with its metadata. */
-export interface ValueEntry<V = Buffer> {
+export interface Entry<V = Buffer> {
   value: V
   /** When the value was committed, for `Check.commitTs`. It is 0 for a transaction's own write. */
   commitTs: bigint
@@ -58,8 +58,8 @@ export interface NotApplied<V = Buffer> {
   committed: false
   /** The index of the first check that failed. */
   failedCheck: number
-  /** What the key of that check held instead, unless it was absent. Its expiry is rounded up to a second. */
-  current?: ValueEntry<V>
+  /** What the key of that check held instead, unless it was absent. */
+  current?: Entry<V>
 }
 
 /** The reads of a database, a snapshot and a transaction. */
@@ -67,7 +67,7 @@ export interface View<V = Buffer> {
   /** Returns the value of a key, or undefined if there is none. */
   get(key: Key, options?: CallOptions): Promise<V | undefined>
   /** Like `get`, with the commit timestamp and the expiry. */
-  getEntry(key: Key, options?: CallOptions): Promise<ValueEntry<V> | undefined>
+  getEntry(key: Key, options?: CallOptions): Promise<Entry<V> | undefined>
   /** Returns the values of `keys` at one moment, in the same order. */
   getMany(keys: Iterable<Key>, options?: CallOptions): Promise<(V | undefined)[]>
   /** Yields the pairs of a range as they were at one moment. After an error, the next read resumes at the same position. */
@@ -76,7 +76,15 @@ export interface View<V = Buffer> {
   close(): void
 }
 
-export interface StaleView<V = Buffer> extends View<V> {
+/** The reads of a database and of its snapshots. */
+export interface Snapshot<V = Buffer> extends View<V> {
+  /** Like `getMany`, with commit timestamps and expiries. */
+  getEntries(keys: Iterable<Key>, options?: CallOptions): Promise<(Entry<V> | undefined)[]>
+  /** Like `scan`, with an entry in place of each value. */
+  scanEntries<K extends Key = Bytes>(options?: RangeOptions<K>): AsyncGenerator<[key: ReturnedKey<K, V>, entry: Entry<V>], void, void>
+}
+
+export interface StaleView<V = Buffer> extends Snapshot<V> {
   /** Returns when the primary had this state, or undefined on a primary. It counts as a read. */
   staleTime(options?: CallOptions): Promise<Date | undefined>
 }
@@ -85,9 +93,19 @@ export interface StaleView<V = Buffer> extends View<V> {
  * A transaction, whose reads see its own writes. Its commit fails if a call is still in flight, or if a write has failed and no
  * savepoint has undone it. Catching the write's error does not change that.
  */
-export interface Txn<V = Buffer> extends View<V> {
+export interface Transaction<V = Buffer> extends View<V> {
   /** Locks a key and reads it. A pessimistic transaction reads the latest value. */
   getForUpdate(key: Key, options?: CallOptions): Promise<V | undefined>
+  /** Like `getForUpdate` for several keys. Returns their values in the same order. */
+  getManyForUpdate(keys: Iterable<Key>, options?: CallOptions): Promise<(V | undefined)[]>
+  /** Protects keys from concurrent writes, without reading them. */
+  lockKeys(keys: Iterable<Key>, options?: CallOptions): Promise<void>
+  /** Returns the start timestamp, and takes the snapshot now if nothing has been read yet. */
+  startTs(options?: CallOptions): Promise<bigint>
+  /** Sets a key that must not exist. Otherwise this call or the commit fails with the kind `exists`. */
+  insert(key: Key, value: Bytes, options?: CallOptions): Promise<void>
+  /** Sets all pairs. A pessimistic transaction locks their keys at once. */
+  putMany(pairs: Iterable<readonly [Key, Bytes]>, options?: CallOptions): Promise<void>
   put(key: Key, value: Bytes, options?: WriteOptions): Promise<void>
   delete(key: Key, options?: CallOptions): Promise<void>
   /** Deletes the keys that `scan` would yield, and returns their number. It needs a prefix, or a start and an end. */
@@ -100,13 +118,17 @@ export interface Txn<V = Buffer> extends View<V> {
 }
 
 /** A transaction of `begin`. Commit it, roll it back or close it. */
-export interface ManualTxn<V = Buffer> extends Txn<V> {
+export interface ManualTransaction<V = Buffer> extends Transaction<V> {
   /** Returns the commit timestamp, or undefined if there were no writes. A started commit continues if the call is cancelled. */
   commit(options?: CallOptions): Promise<bigint | undefined>
   rollback(options?: CallOptions): Promise<void>
 }
 
-export interface KeyChange<K = Buffer, V = Buffer> extends Pick<Change, 'kind' | 'startTs'> {
+export interface Change<K = Buffer, V = Buffer> {
+  /** `delete_range` deleted all keys from `key` up to `endKey`. `ingest` wrote that range in bulk: read it again. */
+  kind: 'put' | 'delete' | 'delete_range' | 'ingest'
+  /** Identifies the transaction. */
+  startTs: bigint
   key: K
   /** The first key after a range, unless that is unbounded. */
   endKey?: K
@@ -122,25 +144,28 @@ export interface KeyChange<K = Buffer, V = Buffer> extends Pick<Change, 'kind' |
 }
 
 /** Whole transactions in commit order. A batch without changes reports progress. */
-export interface KeyChangeBatch<K = Buffer, V = Buffer> {
-  changes: KeyChange<K, V>[]
-  /** Every change up to this timestamp has been delivered. Pass it as `after` to resume. */
-  checkpoint: bigint
-  /** Whether these are initial values. The checkpoint is 0 in all such batches but the last. */
+export interface ChangeBatch<K = Buffer, V = Buffer> {
+  changes: Change<K, V>[]
+  /** Pass this text as `after` to resume. All batches of a snapshot but the last have none. */
+  checkpoint?: string
+  /** Every change up to this timestamp has been delivered. */
+  checkpointTs: bigint
+  /** Whether these are initial values. */
   snapshot: boolean
 }
 
 /** A watch, without gaps or duplicates. Leaving a `for await` loop closes it, and closing it ends the loop. */
-export interface Changes<K = Buffer, V = Buffer> extends AsyncIterable<KeyChangeBatch<K, V>> {
-  /** The checkpoint of the last batch. Before the first, it is the start timestamp, or 0 if a snapshot comes first. */
-  readonly checkpoint: bigint
+export interface Watch<K = Buffer, V = Buffer> extends AsyncIterable<ChangeBatch<K, V>> {
+  /** That of the last batch. Before the first, it is the start, unless a snapshot comes first. */
+  readonly checkpoint?: string
+  readonly checkpointTs: bigint
   /** Waits for the next batch. Limit the wait with a signal, which loses nothing. A call that loses a race still takes its batch. */
-  next(options?: CallOptions): Promise<KeyChangeBatch<K, V>>
+  next(options?: CallOptions): Promise<ChangeBatch<K, V>>
   close(): void
 }
 
 /** The transactional keys of a cluster or a keyspace. Each read or write is a transaction of its own. */
-export interface Database<V = Buffer> extends View<V> {
+export interface Database<V = Buffer> extends Snapshot<V> {
   put(key: Key, value: Bytes, options?: WriteOptions): Promise<void>
   delete(key: Key, options?: CallOptions): Promise<void>
   /**
@@ -148,15 +173,18 @@ export interface Database<V = Buffer> extends View<V> {
    * failure, it calls the function again, so that should have no other effects. At most one attempt commits. An error rolls the
    * transaction back. It may have committed only after the kind `undetermined`, or if the signal is aborted during the commit.
    */
-  run<T>(work: (txn: Txn<V>) => T | Promise<T>, options?: RunOptions): Promise<T>
+  run<T>(work: (txn: Transaction<V>) => T | Promise<T>, options?: RunOptions): Promise<T>
   /** Begins a serializable transaction that is not retried, so its commit can fail with a `ConflictError`. */
-  begin(options?: TransactionOptions): Promise<ManualTxn<V>>
-  /** Commits all mutations if all checks hold, atomically and at most once. Test the result's `committed`. A `ttl` is exact. */
-  apply(checks: Iterable<Check>, mutations: Iterable<Mutation>, options?: CallOptions): Promise<Committed | NotApplied<V>>
-  /** Like `apply`, but a failed check rejects with a `CheckFailedError`, whose `current` has Buffers. */
-  applyOrThrow(checks: Iterable<Check>, mutations: Iterable<Mutation>, options?: CallOptions): Promise<Committed>
+  begin(options?: TransactionOptions): Promise<ManualTransaction<V>>
+  /**
+   * Commits all mutations if all checks hold, atomically and at most once. Otherwise it fails with a `CheckFailedError`, or with
+   * the kind `lease_lost` for the guard of a lock.
+   */
+  apply(checks: Iterable<Check>, mutations: Iterable<Mutation>, options?: CallOptions): Promise<Committed>
+  /** Like `apply`, but a failed check or guard is a result. Test its `committed`. */
+  tryApply(checks: Iterable<Check>, mutations: Iterable<Mutation>, options?: CallOptions): Promise<Committed | NotApplied<V>>
   /** Returns a view whose reads all see the moment of its first read, or the timestamp `ts`. */
-  snapshot(ts?: bigint, options?: SnapshotOptions): Promise<View<V>>
+  snapshot(ts?: bigint, options?: SnapshotOptions): Promise<Snapshot<V>>
   /**
    * Returns the latest view that a standby or a fenced cluster serves at its first read, or the present on a primary. It has the
    * keys that `scan` would yield, and rejects reads of others.
@@ -165,7 +193,7 @@ export interface Database<V = Buffer> extends View<V> {
   /** Watches one `key`, or the keys that `scan` would yield, from now on or `after` a checkpoint. */
   watch<K extends Key = Bytes>(
     options?: Omit<WatchOptions, keyof KeyRange | 'key'> & KeyRange<K> & { key?: K },
-  ): Promise<Changes<ReturnedKey<K, V>, V>>
+  ): Promise<Watch<ReturnedKey<K, V>, V>>
   /** Waits until the lock at `key` is free, and acquires it. Limit the wait with `wait` or `signal`, and not with a race. */
   lock(key: Key, options?: LockOptions): Promise<Lease>
   /** Holds the lock while `work` runs. If `work` succeeds but the lock was lost, it fails with the kind `lease_lost`. */

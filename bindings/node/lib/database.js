@@ -3,20 +3,24 @@
 
 const { op, Arguments } = require('./wire')
 const { start, quick, Held } = require('./calls')
-const { TxnClient, connect, watchArguments } = require('./clients')
-const { encodeKey, encodeRange, Decoder } = require('./codec')
-const { known, optionsOf, signalOf } = require('./options')
+const { batchOf } = require('./batch')
+const { Client } = require('./client')
+const { encodeRange, Decoder } = require('./codec')
+const { CheckFailedError } = require('./errors')
+const { Lease } = require('./lease')
+const { known, optionsOf, signalOf, text } = require('./options')
 const { run, transactionArguments } = require('./run')
-const { View, StaleView, Txn, Changes, keyArguments, putCall } = require('./views')
+const { Transaction } = require('./transaction')
+const { Snapshot, StaleView, keyArguments, putCall } = require('./views')
+const { Watch } = require('./watch')
 
 async function open(endpoints = '127.0.0.1:2379', ...rest) {
   if (endpoints?.[Symbol.iterator] === undefined) throw new TypeError('expected the endpoints first, and then the options')
-  const { text, ...options } = optionsOf(rest)
-  const { handle } = await connect(op.open, endpoints, [options])
-  return new Database(new TxnClient(handle), new Decoder(Boolean(text)))
+  const { text: isText, ...options } = optionsOf(rest)
+  return new Database(new Client(await Client.connect(op.open, endpoints, options)), new Decoder(Boolean(isText)))
 }
 
-class Database extends View {
+class Database extends Snapshot {
   #client
   #decoder
 
@@ -35,28 +39,32 @@ class Database extends View {
   }
 
   async run(work, ...rest) {
-    return run(this, work, optionsOf(rest), {
-      create: (reply) => new Txn(reply, this.#decoder),
-      commit: (txn, signal) => Txn.commit(txn, op.commitAttempt, signal),
-    })
+    return run(this, this.#decoder, work, optionsOf(rest))
   }
 
   async begin(...rest) {
     const options = optionsOf(rest)
-    return new Txn(await quick(this.handle, op.begin, transactionArguments(options), options.signal), this.#decoder)
+    return new Transaction(await quick(this.handle, op.begin, transactionArguments(options), options.signal), this.#decoder)
   }
 
   async apply(checks, mutations, ...rest) {
-    const applied = await this.#client.apply(checks, mutations, ...rest)
+    try {
+      return await start(this.handle, op.apply, batchOf(checks, mutations), signalOf(rest))
+    } catch (error) {
+      if (error instanceof CheckFailedError) error.current = this.#decoder.entry(error.current)
+      throw error
+    }
+  }
+
+  async tryApply(checks, mutations, ...rest) {
+    const applied = await start(this.handle, op.tryApply, batchOf(checks, mutations), signalOf(rest))
     return applied.committed ? applied : { ...applied, current: this.#decoder.entry(applied.current) }
   }
 
-  async applyOrThrow(checks, mutations, ...rest) {
-    return this.#client.applyOrThrow(checks, mutations, ...rest)
-  }
-
-  async snapshot(...args) {
-    return new View(await this.#client.snapshot(...args), this.#decoder)
+  async snapshot(ts = 0n, ...rest) {
+    const { readFrom, signal } = known(rest, ['readFrom'])
+    const handle = await quick(this.handle, op.snapshot, new Arguments().u64(ts).bytes(readFrom ?? 'leader'), signal)
+    return new Snapshot(new Held(Number(handle)), this.#decoder)
   }
 
   async staleSnapshot(...rest) {
@@ -66,32 +74,30 @@ class Database extends View {
     return new StaleView(new Held(Number(handle)), this.#decoder)
   }
 
-  async watch(...rest) {
-    const options = optionsOf(rest)
-    const keys = options.key === undefined ? { prefix: undefined, ...encodeRange(options) } : { key: encodeKey(options.key) }
-    const reply = await start(this.handle, op.watch, watchArguments({ ...options, ...keys }), options.signal)
-    const decodeKey = this.#decoder.keysOf(options)
-    return new Changes(reply, (change) => this.#decoder.change(change, decodeKey), options.signal)
+  watch(...rest) {
+    return Watch.open(this, this.#decoder, rest)
   }
 
   async lock(key, ...rest) {
-    return this.#client.lock(encodeKey(key), ...rest)
+    const { value, ttl, wait, signal } = known(rest, ['ttl', 'wait', 'value'])
+    const args = keyArguments(key).bytes(value ?? '').bytes(text({ ttl, wait: wait === Infinity ? undefined : wait }))
+    return Lease.unlessAborted(new Lease(await start(this.handle, op.lock, args, signal)), signal)
   }
 
   async withLock(key, work, ...rest) {
-    return this.#client.withLock(encodeKey(key), work, ...rest)
+    return Lease.during(await this.lock(key, ...rest), work)
   }
 
   async holder(key, ...rest) {
-    return this.#decoder.value(await this.#client.holder(encodeKey(key), ...rest))
+    return this.#decoder.value(await start(this.handle, op.holder, keyArguments(key), signalOf(rest)))
   }
 
   async outcome(token, ...rest) {
-    return this.#client.outcome(token, ...rest)
+    return start(this.handle, op.outcome, new Arguments().bytes(token), signalOf(rest))
   }
 
   async timestamp(...rest) {
-    return this.#client.timestamp(...rest)
+    return start(this.handle, op.timestamp, new Arguments(), signalOf(rest))
   }
 
   async metrics(...rest) {
@@ -99,7 +105,7 @@ class Database extends View {
   }
 
   async withDeadline(milliseconds, ...rest) {
-    return new Database(await this.#client.withDeadline(milliseconds, ...rest), this.#decoder)
+    return new Database(new Client(await this.#client.derive(milliseconds, rest)), this.#decoder)
   }
 }
 

@@ -4,7 +4,7 @@
 class FerriteError extends Error {
   constructor(kind, message, hint, retryable, key, token, reason) {
     super(`${message} (hint: ${hint})`)
-    this.name = 'FerriteError'
+    this.name = new.target.name
     this.kind = kind
     this.code = `FERRITE_${kind.toUpperCase()}`
     this.hint = hint
@@ -15,41 +15,31 @@ class FerriteError extends Error {
   }
 }
 
-/** The transaction lost a race against another. It keeps the `name` of its base class, which released programs compare. */
+/** The transaction lost a race against another. */
 class ConflictError extends FerriteError {}
 
-/** A check of `applyOrThrow` failed. */
-class CheckFailedError extends FerriteError {
-  constructor({ failedCheck, current }) {
-    super('check_failed', `check ${failedCheck} of the batch failed`, 'nothing was changed: `current` is what the key holds', false)
-    this.name = 'CheckFailedError'
-    this.failedCheck = failedCheck
-    this.current = current
-  }
-}
+/** A check of `apply` failed. It also has `failedCheck` and `current`. */
+class CheckFailedError extends FerriteError {}
 
 /** The error kinds, indexed by status. */
 const kinds = [
   'ok', 'retryable', 'deadline', 'conflict', 'locked', 'deadlock', 'aborted', 'exists', 'undetermined', 'not_found', 'configuration', 'refused',
-  'cancelled', 'closed', 'internal', 'too_old', 'lease_lost',
+  'cancelled', 'closed', 'internal', 'too_old', 'lease_lost', 'check_failed',
 ]
 
-/** For the error of each rejected write that the program has not seen: its transaction's handle, and its number there. */
-const receipts = new WeakMap()
+const types = { conflict: ConflictError, check_failed: CheckFailedError }
 
-/** Decodes the error in the frame of a failed call on `handle`. */
-function failure(status, frame, handle) {
+/** Decodes the error in the frame of a failed call. */
+function failure(status, frame) {
   const message = frame.text()
   const hint = frame.text()
   const retryable = frame.byte() === 1
   const key = frame.optional()
-  const number = frame.u64()
   const token = frame.optional()?.toString()
   const reason = frame.optional()?.toString()
-  const Type = reason === 'conflict' ? ConflictError : FerriteError
-  const error = new Type(kinds[status] ?? 'internal', message, hint, retryable, key, token, reason)
-  if (number !== 0n) receipts.set(error, { handle, number })
-  return error
+  const kind = kinds[status] ?? 'internal'
+  const error = new (types[kind] ?? FerriteError)(kind, message, hint, retryable, key, token, reason)
+  return kind === 'check_failed' ? Object.assign(error, frame.failedCheck()) : error
 }
 
-module.exports = { FerriteError, ConflictError, CheckFailedError, failure, receipts }
+module.exports = { FerriteError, ConflictError, CheckFailedError, failure }

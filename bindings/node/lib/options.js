@@ -6,7 +6,7 @@ const { isDate } = require('node:util').types
 const NONE = Object.freeze({})
 const DURATIONS = ['deadline', 'lockWait', 'progressInterval', 'ttl', 'wait']
 /** The forms of an expiry, in the order of their kinds in the encoding. */
-const EXPIRY = ['ttl', 'expiresAt', 'ttlMs', 'expiresAtMs', 'keepTtl']
+const EXPIRY = ['ttl', 'expiresAt', 'keepTtl']
 
 /** Returns the options among a call's remaining arguments. Throws if they are not an object, or if more arguments follow. */
 function optionsOf(rest) {
@@ -39,10 +39,10 @@ function expiryOf(options) {
   const [name, other] = EXPIRY.filter((name) => (name === 'keepTtl' ? options.keepTtl : (options[name] ?? null) !== null))
   if (name === undefined) return undefined
   if (other !== undefined) throw new TypeError(`expected either \`${name}\` or \`${other}\``)
-  if (name === 'expiresAt' && isDate(options.expiresAt)) return expiryOf({ expiresAtMs: options.expiresAt.getTime() })
-  const number = name === 'keepTtl' ? 0 : options[name]
-  const isDuration = name.startsWith('ttl') && typeof number === 'number'
-  return { kind: EXPIRY.indexOf(name) + 1, number: isDuration ? Math.ceil(number) : number }
+  // A number could be seconds or milliseconds.
+  if (name === 'expiresAt' && !isDate(options.expiresAt)) throw new TypeError(`\`expiresAt\` is ${options.expiresAt}: expected a Date`)
+  const number = name === 'keepTtl' ? 0 : options[name].valueOf()
+  return { kind: EXPIRY.indexOf(name) + 1, number: typeof number === 'number' ? Math.ceil(number) : number }
 }
 
 /** Encodes options as text. The library validates their names and values. */

@@ -1,11 +1,12 @@
 'use strict'
 
-const { op, Arguments, bytes } = require('./wire')
+const { op, Arguments } = require('./wire')
 const { quick, now, Held } = require('./calls')
-const { prefixEnd } = require('./codec')
+const { encodeRange } = require('./codec')
 const { known } = require('./options')
 
 const AsyncIteratorPrototype = Object.getPrototypeOf(Object.getPrototypeOf(async function* () {}.prototype))
+const NO_LIMIT = 2n ** 64n - 1n
 const SCAN_OPTIONS = ['prefix', 'start', 'end', 'limit', 'reverse', 'keysOnly']
 
 /**
@@ -27,23 +28,16 @@ class Scan {
 
   constructor(source, operation, rest, decode = (item) => item) {
     const options = known(rest, SCAN_OPTIONS)
-    const { prefix, start, end, limit = 0, reverse = false, keysOnly = false } = options
-    if (prefix !== undefined && (start ?? end) !== undefined) throw new TypeError('expected either a range or a prefix')
-    const range = prefix === undefined ? [start, end] : [prefix, prefixEnd(bytes(prefix))]
-    this.#args = new Arguments().range(...range).u64(limit).byte(reverse ? 1 : 0).byte(keysOnly ? 1 : 0)
+    const { start, end } = encodeRange(options)
+    this.#args = new Arguments().range(start, end).u64(options.limit ?? NO_LIMIT).byte(options.reverse ? 1 : 0).byte(options.keysOnly ? 1 : 0)
     this.#source = source
     this.#operation = operation
     this.#signal = options.signal
     this.#decode = decode
   }
 
-  /** Whether the next item needs no request. */
-  get isReady() {
-    return this.#at < this.#page.length
-  }
-
   async next() {
-    while (!this.isReady && !this.#isEnded) {
+    while (this.#at === this.#page.length && !this.#isEnded) {
       await (this.#reading ??= this.#read().finally(() => (this.#reading = undefined)))
     }
     if (this.#isEnded) return { value: undefined, done: true }
@@ -65,7 +59,7 @@ class Scan {
   async #read() {
     // Neither call is batched, so the first read keeps its place among the calls of a transaction.
     this.#held ??= new Held(Number(now(this.#source.handle, this.#operation, this.#args)))
-    const page = await quick(this.#held.handle, op.next, new Arguments().u32(0), this.#signal, Promise, this.#source.handle)
+    const page = await quick(this.#held.handle, op.next, new Arguments().u32(0), this.#signal, this.#source.handle)
     if (page.length === 0) this.#end()
     this.#page = page
     this.#at = 0
@@ -79,4 +73,4 @@ class Scan {
 
 Object.setPrototypeOf(Scan.prototype, AsyncIteratorPrototype)
 
-module.exports = { Scan, SCAN_OPTIONS }
+module.exports = { Scan }

@@ -5,13 +5,13 @@
 const { isUint8Array } = require('node:util').types
 
 const op = {
-  rawConnect: 1, txnsConnect: 2, withDeadline: 3, get: 4, put: 5, delete: 6, batchGet: 7, batchPut: 8, batchDelete: 9, deleteRange: 10,
-  compareAndSwap: 11, ttl: 12, checksum: 13, scan: 14, next: 15, begin: 16, timestamp: 17, snapshot: 18, gc: 19, resolveLocks: 20,
+  rawConnect: 1, withDeadline: 3, get: 4, put: 5, delete: 6, batchGet: 7, batchPut: 8, batchDelete: 9, deleteRange: 10,
+  compareAndSwap: 11, ttl: 12, checksum: 13, scan: 14, next: 15, begin: 16, timestamp: 17, snapshot: 18,
   getForUpdate: 21, batchGetForUpdate: 22, insert: 23, lockKeys: 24, savepoint: 25, rollbackTo: 26, commit: 27, rollback: 28, metrics: 29,
-  withReplicaReads: 30, startTs: 31, watch: 32, nextBatch: 33, close: 34, acknowledge: 35, abandon: 36, run: 37,
+  withReplicaReads: 30, startTs: 31, watch: 32, nextBatch: 33, close: 34, run: 37,
   commitAttempt: 38, abortAttempt: 39, outcome: 40, apply: 41, putExpiring: 42, getEntry: 43, batchGetEntries: 44,
-  scanEntries: 45, hold: 46, resume: 47, lock: 48, holder: 49, guard: 50, isHeld: 51, lost: 52, release: 53,
-  open: 54, failWrite: 55, failInFlight: 56, staleSnapshot: 57, staleTime: 58,
+  scanEntries: 45, lock: 48, holder: 49, guard: 50, isHeld: 51, lost: 52, release: 53,
+  open: 54, failWrite: 55, failInFlight: 56, staleSnapshot: 57, staleTime: 58, tryApply: 59,
 }
 
 const changeKinds = ['put', 'delete', 'delete_range', 'ingest']
@@ -197,12 +197,19 @@ class Frame {
 
   change() {
     const change = { kind: changeKinds[this.byte()], key: this.bytes(), endKey: this.bytes(), value: this.bytes(), oldValue: this.optional() }
-    const times = { commitTs: this.u64(), startTs: this.u64(), ...this.expiry() }
-    return { ...change, ...times, isExpiry: this.byte() === 1, valueTs: this.u64() }
+    return { ...change, commitTs: this.u64(), startTs: this.u64(), expiresAtMs: this.expiry(), isExpiry: this.byte() === 1 }
   }
 
   expiry() {
-    return { expiresAt: Number(this.u64()) || undefined, expiresAtMs: Number(this.u64()) || undefined }
+    return Number(this.u64()) || undefined
+  }
+
+  checkpoint() {
+    return { checkpoint: this.optional()?.toString(), checkpointTs: this.u64() }
+  }
+
+  failedCheck() {
+    return { failedCheck: this.u32(), current: this.entries()[0] }
   }
 
   list(item) {
@@ -210,11 +217,11 @@ class Frame {
   }
 
   entries() {
-    return this.list(() => ({ key: this.bytes(), value: this.bytes(), commitTs: this.u64(), ...this.expiry() }))
+    return this.list(() => ({ key: this.bytes(), value: this.bytes(), commitTs: this.u64(), expiresAtMs: this.expiry() }))
   }
 
   applied() {
-    if (this.byte() === 0) return { committed: false, failedCheck: this.u32(), current: this.entries()[0] }
+    if (this.byte() === 0) return { committed: false, ...this.failedCheck() }
     return { committed: true, commitTs: this.u64(), counters: this.list(() => this.i64()) }
   }
 
@@ -253,9 +260,9 @@ class Frame {
       case 7:
         return { handle: Number(this.u64()) }
       case 8:
-        return { handle: Number(this.u64()), checkpoint: this.u64() }
+        return { handle: Number(this.u64()), ...this.checkpoint() }
       case 9:
-        return { checkpoint: this.u64(), snapshot: this.byte() === 1, changes: this.list(() => this.change()) }
+        return { ...this.checkpoint(), snapshot: this.byte() === 1, changes: this.list(() => this.change()) }
       case 10:
         return this.entries()
       case 11:

@@ -3,7 +3,7 @@
 
 const readline = require('node:readline')
 const { setTimeout: sleep } = require('node:timers/promises')
-const { TxnClient, FerriteError } = require('..')
+const { open, FerriteError } = require('..')
 
 // Many services only log unhandled rejections, and continue.
 process.on('unhandledRejection', (error) => {
@@ -69,6 +69,6 @@ async function transact(txns, request) {
 // Late handlers are intended here, and need no warning.
 process.on('rejectionHandled', () => {})
 
-TxnClient.connect(process.argv[2], { keyspace: 'DEFAULT', deadline: 60_000 }).then((txns) => {
+open(process.argv[2], { keyspace: 'DEFAULT', deadline: 60_000 }).then((txns) => {
   readline.createInterface({ input: process.stdin }).on('line', (request) => transact(txns, request))
 })

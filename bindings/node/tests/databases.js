@@ -14,14 +14,15 @@ async function keysOf(view, options) {
 }
 
 async function textAndTuples(db) {
-  await db.applyOrThrow([Check.absent(['user', 9])], [[], [9], [10], [11]].map((id) => Mutation.put(['user', ...id], '\ufeffé')))
+  await db.apply([Check.absent(['user', 9])], [[], [9], [10], [11]].map((id) => Mutation.put(['user', ...id], '\ufeffé')))
   assert.deepEqual(await db.getMany([['user', 10], 'absent', tuple.pack(['user', 10])]), ['\ufeffé', undefined, '\ufeffé'])
   const ids = async (options) => (await keysOf(db, { prefix: ['user'], ...options })).map(([, id]) => id)
   assert.deepEqual(await ids(), [9, 10, 11])
   assert.deepEqual(await ids({ start: ['user', 10], end: ['z'], reverse: true }), [11, 10])
   assert.deepEqual(await ids({ start: ['a'], end: ['user', 10] }), [9])
   for (const empty of [{ limit: 0 }, { start: ['z'] }, { end: ['a'] }]) assert.deepEqual(await ids(empty), [])
-  assert.equal((await db.apply([Check.absent(['user', 9])], [Mutation.delete('a')])).current.value, '\ufeffé')
+  assert.equal((await db.tryApply([Check.absent(['user', 9])], [Mutation.delete('a')])).current.value, '\ufeffé')
+  await assert.rejects(db.apply([Check.absent(['user', 9])], []), (error) => error.name === 'CheckFailedError' && error.current.value === '\ufeffé')
   assert.equal(await db.withLock(['lock', 1], () => db.holder(['lock', 1]), { value: 'me' }), 'me')
   assert.equal(await db.run((txn) => txn.deleteRange({ prefix: ['user'] })), 3)
 }
@@ -95,11 +96,7 @@ async function unawaitedCallsFailTheCommit(db) {
   assert.deepEqual(await keysOf(db, { prefix: 'unawaited/' }), [])
 }
 
-async function combinatorsInspectNoStack(db) {
-  const { captureStackTrace } = Error
-  Error.captureStackTrace = () => {
-    throw new Error('the stack was inspected')
-  }
+async function callsRunTogether(db) {
   const watch = await db.watch({ prefix: ['all'] })
   const write = async (txn, id) => txn.put(['all', id], (await txn.get(['all', id])) ?? 'new')
   await db.run((txn) => Promise.all([write(txn, 1), write(txn, 2), keysOf(txn, { prefix: ['all'] })]), { pessimistic: true })
@@ -108,7 +105,14 @@ async function combinatorsInspectNoStack(db) {
     assert.deepEqual(changes.map(({ key, value }) => [...key, value]), [['all', 1, 'new'], ['all', 2, 'new']])
     break
   }
-  Error.captureStackTrace = captureStackTrace
+}
+
+async function laterWorkCanStartARun(db) {
+  const { promise, resolve } = Promise.withResolvers()
+  const [later] = await db.run(() => [promise.then(() => db.run((txn) => txn.put('later', 'done')))])
+  resolve()
+  await later
+  assert.equal(await db.get('later'), 'done')
 }
 
 async function everyConflictHasItsType(db) {
@@ -126,7 +130,7 @@ async function main(endpoint) {
   const db = await open(endpoint, { text: true, deadline: 20_000 })
   const tests = [
     textAndTuples, binaryDataIsNeverSkipped, datesAreExact, caughtWritesFailTheCommit, unawaitedCallsFailTheCommit,
-    combinatorsInspectNoStack, everyConflictHasItsType,
+    callsRunTogether, laterWorkCanStartARun, everyConflictHasItsType,
   ]
   for (const test of tests) await test(db)
   db.close()

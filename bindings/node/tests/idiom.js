@@ -5,7 +5,7 @@
 const assert = require('node:assert/strict')
 const { once } = require('node:events')
 const { Worker, isMainThread, parentPort, workerData } = require('node:worker_threads')
-const { RawClient, TxnClient, Check, Mutation } = require('..')
+const { RawClient, open, Check, Mutation } = require('..')
 
 async function mistaken(endpoint) {
   const client = await RawClient.connect(endpoint)
@@ -19,7 +19,6 @@ async function mistaken(endpoint) {
     () => client.deleteRange(),
     () => client.scan('a', 'b'),
     () => client.scan({ from: 'a' }),
-    () => client.scan({ prefix: 'a', end: 'b' }),
     () => client.scan({ start: 'a' }, { limit: 1 }),
     () => client.put('a', 'changed', 1000),
     () => client.put('a', 'changed', { ttlMs: 1000 }),
@@ -36,7 +35,7 @@ async function mistaken(endpoint) {
 }
 
 async function mistakenBatches(endpoint) {
-  const txns = await TxnClient.connect(endpoint, { deadline: 60_000 })
+  const txns = await open(endpoint, { deadline: 60_000 })
   const txn = await txns.begin()
   const mistakes = [
     () => txns.apply([Mutation.delete('a')], [Check.exists('a')]),
@@ -47,15 +46,15 @@ async function mistakenBatches(endpoint) {
     () => Mutation.delete('a', 'b'),
     () => Mutation.put('a', 'b', 1000),
     () => Mutation.add('a', 1, { ttlSeconds: 1 }),
-    () => txn.put('a', 'b', { ttlMs: 1000, keepTtl: true }),
+    () => txn.put('a', 'b', { ttl: 1000, keepTtl: true }),
+    () => Mutation.put('a', 'b', { expiresAt: Date.now() }),
     () => txn.guard('lock'),
     () => txn.put('a', 'b', { ttl: 1000, expiresAt: 1 }),
     () => txn.deleteRange('a'),
   ]
   for (const mistake of mistakes) await assert.rejects(async () => mistake(), TypeError, String(mistake))
   for (const amount of [1.5, 2 ** 53, 2n ** 63n, '1', undefined]) assert.throws(() => Mutation.add('a', amount), RangeError)
-  // The last one is in milliseconds.
-  for (const expiry of [{ ttl: 0 }, { expiresAt: 0 }, { expiresAt: Date.now() }]) {
+  for (const expiry of [{ ttl: 0 }, { expiresAt: new Date(0) }]) {
     await assert.rejects(txn.put('a', 'b', expiry), { kind: 'refused' })
   }
   await txn.put('a', 'b', { ttl: 0.5 })
@@ -64,7 +63,7 @@ async function mistakenBatches(endpoint) {
 
 /** An aborted run releases its locks, does not commit and starts no other attempt. */
 async function abortedRuns(endpoint) {
-  const txns = await TxnClient.connect(endpoint, { deadline: 60_000 })
+  const txns = await open(endpoint, { deadline: 60_000 })
   for (const fails of [false, true]) {
     const controller = new AbortController()
     let calls = 0
@@ -80,75 +79,17 @@ async function abortedRuns(endpoint) {
   }
 }
 
-/** A run waits for writes that its function has not awaited, and fails if one of them was rejected. */
-async function unawaitedInRun(endpoint) {
-  const txns = await TxnClient.connect(endpoint, { deadline: 60_000 })
-  const key = 'idiom/unawaited'
-  await txns.run((txn) => void txn.put(key, 'first'), { pessimistic: true, lockAfter: Infinity })
-  const work = async (txn) => {
-    await txn.put(key, 'half')
-    await Promise.race(['timeout', txn.insert(key, 'again')])
-  }
-  await assert.rejects(txns.run(work), { kind: 'exists' })
-  assert.equal(String(await (await txns.snapshot()).get(key)), 'first')
-}
-
-/** No form of commit succeeds while a callback that nobody awaits could still write. */
-async function unfinishedWork(endpoint) {
-  const txns = await TxnClient.connect(endpoint, { deadline: 60_000 })
-  const key = 'idiom/unfinished'
-  const explicit = async (work, options) => {
-    const txn = await txns.begin(options)
-    await work(txn)
-    await txn.commit()
-  }
-  const callbacks = [
-    (txn) => txn.get(`${key}/other`),
-    (txn) => txn.scan({ prefix: key }).next(),
-    async (txn) => {
-      for (let item = 0; item < 20; item++) await txn.put(`${key}/${item}`, 'half')
-    },
-  ]
-  const leaving = (callback) => async (txn) => {
-    await txn.put(key, 'half')
-    callback(txn).then(() => txn.put(key, 'whole')).catch((error) => assert.equal(error.kind, 'closed'))
-  }
-  const unfinished = { kind: 'aborted', retryable: false, message: /unfinished/ }
-  for (const transact of [txns.run.bind(txns), txns.transaction.bind(txns), explicit]) {
-    for (const pessimistic of [false, true]) {
-      for (const callback of callbacks) await assert.rejects(transact(leaving(callback), { pessimistic }), unfinished)
-    }
-  }
-  const gets = [(txn) => txn.get(key), (txn) => txn.getEntry(key), (txn) => txn.batchGet([key]), (txn) => txn.getForUpdate(key)]
-  for (const get of gets) {
-    const slow = async (txn) => {
-      await get(txn)
-      await new Promise(() => {})
-    }
-    await assert.rejects(txns.run(leaving(slow)), unfinished)
-    // A value that was fetched ahead, and then not needed, is not unfinished work.
-    await txns.run((txn) => void get(txn))
-  }
-  assert.equal(await (await txns.snapshot()).get(key), undefined)
-
-  const txn = await txns.begin({ pessimistic: true })
-  const pipelined = Promise.all([txn.get(key), txn.put(key, 'whole'), txn.commit()])
-  txn.close()
-  await pipelined
-  assert.equal(String(await (await txns.snapshot()).get(key)), 'whole')
-}
-
-/** `withLock` releases its lock in any case, and reports a loss. So does a guard in `applyOrThrow`. */
+/** `withLock` releases its lock in any case, and reports a loss. So does a guard in `apply`. */
 async function scopedLocks(endpoint) {
-  const txns = await TxnClient.connect(endpoint, { deadline: 60_000 })
+  const txns = await open(endpoint, { deadline: 60_000 })
   const withLock = (work) => txns.withLock('idiom/lock', work, { ttl: 600_000, wait: 0 })
   await assert.rejects(withLock(() => Promise.reject(new RangeError('own'))), RangeError)
-  const count = (lease) => txns.applyOrThrow([lease.guard()], [Mutation.add('idiom/guarded', 1)])
+  const count = (lease) => txns.apply([lease.guard()], [Mutation.add('idiom/guarded', 1)])
   assert.deepEqual((await withLock(count)).counters, [1n])
   assert.ok((await withLock((lease) => lease.signal)).aborted)
   const lose = async (lease) => {
-    await txns.applyOrThrow([], [Mutation.delete('idiom/lock')])
-    await assert.rejects(count(lease), { name: 'CheckFailedError', kind: 'check_failed', failedCheck: 0, current: undefined })
+    await txns.apply([], [Mutation.delete('idiom/lock')])
+    await assert.rejects(count(lease), { kind: 'lease_lost' })
   }
   await assert.rejects(withLock(lose), { kind: 'lease_lost' })
 
@@ -177,7 +118,7 @@ async function reloaded(endpoint) {
 
 /** The calls of a transaction wait for each other, but their deadlines do not add up. */
 async function inLine(endpoint) {
-  const txns = await TxnClient.connect(endpoint)
+  const txns = await open(endpoint)
   const [holder, waiter] = [await txns.begin({ pessimistic: true }), await txns.begin({ pessimistic: true, deadline: 500 })]
   await holder.put('idiom/line', 'held')
   const begun = performance.now()
@@ -189,7 +130,7 @@ async function inLine(endpoint) {
 
 /** Reads are batched and writes are not, but a write must not overtake a read. */
 async function inOrder(endpoint) {
-  const txn = await (await TxnClient.connect(endpoint)).begin()
+  const txn = await (await open(endpoint)).begin()
   const [, value, , first] = await Promise.all([
     txn.put('idiom/order', '1'),
     txn.get('idiom/order'),
@@ -202,7 +143,7 @@ async function inOrder(endpoint) {
 
 /** A scan that has failed never reports a normal end, and resumes if it can. */
 async function failedScans(endpoint) {
-  const txns = await TxnClient.connect(endpoint)
+  const txns = await open(endpoint)
   const [holder, reader] = [await txns.begin({ pessimistic: true }), await txns.begin({ pessimistic: true })]
   await holder.lockKeys(['idiom/scan'])
   const controller = new AbortController()
@@ -223,95 +164,9 @@ async function failedScans(endpoint) {
   await Promise.all([...blocked, holder.rollback(), written, reader.rollback(), late.rollback()])
 }
 
-/** A rejection that a combinator has discarded fails the commit. */
-async function combined(endpoint) {
-  const txns = await TxnClient.connect(endpoint, { deadline: 60_000 })
-  const expected = (error) => assert.equal(error.kind, 'exists')
-  const programs = [
-    [false, (insert) => Promise.race(['timeout', insert()])],
-    [false, (insert) => Promise.race(['timeout', insert().then(String).finally(String)])],
-    [false, (insert) => Promise.any([insert(), 'other'])],
-    [false, (insert) => Promise.all([insert(), insert()]).catch(expected)],
-    [true, (insert) => Promise.all([insert()]).catch(expected)],
-    [true, (insert) => Promise.race([insert()]).catch(expected)],
-    [true, (insert) => Promise.allSettled([insert(), insert()])],
-    [true, (insert) => Promise.all([1, 2].map(() => assert.rejects(insert())))],
-  ]
-  for (const [at, [commits, program]] of programs.entries()) {
-    const key = `idiom/combined/${at}`
-    const work = async (txn) => {
-      await txn.put(key, 'half')
-      await program(() => txn.insert(key, 'again'))
-      await txn.startTs()
-    }
-    await txns.transaction(work).catch(expected)
-    assert.equal((await (await txns.snapshot()).get(key)) !== undefined, commits, String(program))
-  }
-}
-
-/** A rejection that an async function only throws on fails the commit, also if that starts in the same turn. */
-async function unhandled(endpoint) {
-  const txns = await TxnClient.connect(endpoint, { deadline: 60_000 })
-  for (const event of ['unhandledRejection', 'uncaughtException']) {
-    for (const pause of [() => new Promise(setImmediate), async () => {}]) {
-      const logged = []
-      const log = (error) => logged.push(error)
-      process.on(event, log)
-      const work = async (txn) => {
-        await txn.put('idiom/unhandled', 'half')
-        await new Promise((resolve) => {
-          const insert = async () => {
-            try {
-              await txn.insert('idiom/unhandled', 'again')
-            } finally {
-              resolve()
-            }
-          }
-          insert()
-        })
-        await pause()
-      }
-      const outcome = await txns.transaction(work).catch((error) => error.kind)
-      process.off(event, log)
-      assert.deepEqual([outcome, ...logged.map((error) => error.kind)], ['aborted', 'exists'])
-    }
-  }
-}
-
-/** The data of a read that lost a race goes to the next read, unless the program returned to its promise. */
-async function raced(endpoint) {
-  const txns = await TxnClient.connect(endpoint, { deadline: 60_000 })
-  const prefix = 'idiom/raced/'
-  const watch = await txns.watch({ prefix, progressInterval: 600_000 })
-  const put = (name) => txns.transaction((txn) => txn.put(prefix + name, name))
-  const nextValues = async () => {
-    const { changes } = await Promise.race([watch.next()])
-    return changes.length === 0 ? nextValues() : changes.map((change) => String(change.value))
-  }
-  for (const name of ['a', 'b', 'c']) {
-    const { checkpoint } = watch
-    await Promise.race([watch.next(), 'timeout'])
-    await put(name)
-    await new Promise((resolve) => setTimeout(resolve, 300))
-    assert.equal(watch.checkpoint, checkpoint)
-    assert.deepEqual(await nextValues(), [name])
-  }
-  watch.close()
-
-  for (const returns of [false, true]) {
-    const scan = (await txns.snapshot()).scan({ prefix })
-    if (!returns) await Promise.race([scan.next(), 'timeout'])
-    const read = scan.next()
-    await Promise.race([read, 'timeout'])
-    const values = returns ? [(await read).value[1]] : []
-    for await (const [, value] of scan) values.push(value)
-    assert.equal(values.join(''), 'abc')
-  }
-}
-
 /** Takes a lock, and keeps calls in flight until the worker is terminated. */
 async function hold(endpoint) {
-  const txns = await TxnClient.connect(endpoint)
+  const txns = await open(endpoint)
   const txn = await txns.begin({ pessimistic: true })
   await txn.put('idiom/held', 'of a worker')
   parentPort.postMessage('locked')
@@ -320,8 +175,8 @@ async function hold(endpoint) {
 
 /** Each worker loads its own copy of the package, and its locks are released when it ends. */
 async function workers(endpoint) {
-  const txns = await TxnClient.connect(endpoint, { deadline: 20_000 })
-  const put = (options) => txns.transaction((txn) => txn.put('idiom/held', 'of the main thread'), { pessimistic: true, ...options })
+  const txns = await open(endpoint, { deadline: 20_000 })
+  const put = (options) => txns.run((txn) => txn.put('idiom/held', 'of the main thread'), { pessimistic: true, ...options })
   for (let round = 0; round < 3; round++) {
     const worker = new Worker(__filename, { workerData: endpoint })
     await once(worker, 'message')
@@ -332,10 +187,7 @@ async function workers(endpoint) {
 }
 
 async function main(endpoint) {
-  const tests = [
-    mistaken, mistakenBatches, abortedRuns, unawaitedInRun, inLine, inOrder, failedScans, combined, unhandled, raced, workers,
-    unfinishedWork, scopedLocks, reloaded,
-  ]
+  const tests = [mistaken, mistakenBatches, abortedRuns, inLine, inOrder, failedScans, workers, scopedLocks, reloaded]
   for (const test of tests) await test(endpoint)
 }
 

@@ -6,7 +6,7 @@
 
 const { performance } = require('node:perf_hooks')
 const { setTimeout: sleep } = require('node:timers/promises')
-const { RawClient, TxnClient, FerriteError } = require('..')
+const { RawClient, open, FerriteError } = require('..')
 
 const KEYS = 10_000
 const SLOTS = 8
@@ -143,7 +143,7 @@ async function soak(raw, txns, inFlight, operations, prefix) {
 async function main(endpoints, keyspace, mode, inFlight, amount, prefix) {
   const options = { keyspace: keyspace === '-' ? undefined : keyspace, deadline: 20_000 }
   const raw = await RawClient.connect(endpoints, options)
-  const txns = await TxnClient.connect(endpoints, options)
+  const txns = await open(endpoints, options)
   const run = mode === 'soak' ? soak(raw, txns, inFlight, amount, prefix) : bench(raw, txns, mode, inFlight, amount, prefix)
   console.log(JSON.stringify(await run))
 }

@@ -13,7 +13,7 @@ export async function use(print: (text?: string) => void): Promise<Buffer | unde
   for await (const [[, id], name] of db.scan({ prefix: ['user'], start: ['user', 1] })) print(name + (id satisfies tuple.Element))
   for await (const [key] of db.scan({ start: 'a', end: 'b' })) await db.delete(key satisfies string | Buffer)
   for await (const { changes } of await db.watch({ key: ['user', 1], snapshot: true })) print(changes[0].value)
-  const applied = await db.apply([Check.absent(['user', 2])], [Mutation.put(['user', 2], 'bob', { expiresAt: new Date() })])
+  const applied = await db.tryApply([Check.absent(['user', 2])], [Mutation.put(['user', 2], 'bob', { expiresAt: new Date() })])
   if (!applied.committed) print(applied.current?.value)
   await (await db.begin()).commit().catch((error) => error instanceof ConflictError && print(error.reason))
   return (await open()).get('a')

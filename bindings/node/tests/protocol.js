@@ -1,5 +1,5 @@
 'use strict'
-// What the conformance runners share; see bindings/conformance/src/protocol.rs.
+// The text forms of the conformance runner; see bindings/conformance/src/protocol.rs.
 
 const assert = require('node:assert/strict')
 const readline = require('node:readline')
@@ -14,19 +14,23 @@ const valueText = (value) => (value === undefined ? '' : `value=${value.toString
 const numberText = (number) => (number === undefined ? '' : `number=${number}`)
 const pairsText = (pairs) => `pairs=${pairs.map(([key, value]) => `${key.toString('hex')}:${value.toString('hex')}`).join(',')}`
 
-function batchText({ changes, checkpoint, snapshot }) {
-  const text = ({ kind, key, endKey, value, oldValue, commitTs, startTs, expiresAt, expiresAtMs, isExpiry, valueTs }) => {
+const checkpointText = ({ checkpoint, checkpointTs }) => `number=${checkpointTs} checkpoint=${checkpoint ?? ''}`
+
+function batchText(batch) {
+  const text = ({ kind, key, endKey = '', value = '', oldValue, commitTs, startTs, expiresAt, isExpiry }) => {
     const data = [key, endKey, value, oldValue].map((data) => data?.toString('hex') ?? '-')
-    return [kind, ...data, commitTs, startTs, expiresAt ?? 0, expiresAtMs ?? 0, Number(isExpiry), valueTs].join(':')
+    return [kind, ...data, commitTs, startTs, Number(expiresAt ?? 0), Number(isExpiry)].join(':')
   }
-  return `number=${checkpoint} snapshot=${snapshot} changes=${changes.map(text).join(',')}`
+  return `${checkpointText(batch)} snapshot=${batch.snapshot} changes=${batch.changes.map(text).join(',')}`
 }
 
-function entriesText(entries) {
-  const text = ({ key, value, commitTs, expiresAt }) =>
-    [key.toString('hex'), value.toString('hex'), commitTs, expiresAt ?? 0].join(':')
-  return `entries=${entries.filter(Boolean).map(text).join(',')}`
+function entriesText(pairs) {
+  const text = ([key, { value, commitTs, expiresAt }]) => [key.toString('hex'), value.toString('hex'), commitTs, Number(expiresAt ?? 0)].join(':')
+  return `entries=${pairs.filter(([, entry]) => entry).map(text).join(',')}`
 }
+
+const failedText = ({ failedCheck, current }) => `failed=${failedCheck} ${entriesText([['', current]])}`
+const expiryOf = (ttl, expiresAt) => ({ ttl: Number(ttl) || undefined, expiresAt: Number(expiresAt) ? new Date(Number(expiresAt)) : undefined })
 
 function check(text) {
   const [kind, key, value, commitTs] = text.split(':')
@@ -37,9 +41,8 @@ function check(text) {
 }
 
 function mutation(text) {
-  const [kind, key, value, operand, ttl, expiresAt, exact] = text.split(':')
-  const unit = exact === '1' ? 'Ms' : ''
-  const expiry = { [`ttl${unit}`]: Number(ttl) || undefined, [`expiresAt${unit}`]: Number(expiresAt) || undefined }
+  const [kind, key, value, operand, ttl, expiresAt] = text.split(':')
+  const expiry = expiryOf(ttl, expiresAt)
   if (kind === 'keep') return Mutation.put(bytes(key), bytes(value), { ...expiry, keepTtl: true })
   if (kind === 'delete') return Mutation.delete(bytes(key), expiry)
   return Mutation[kind](bytes(key), kind === 'put' ? bytes(value) : BigInt(operand), expiry)
@@ -57,6 +60,7 @@ async function increment(txns, line, runOptions) {
     await txn.put(key, value)
     if (line.then === 'fail') throw own
     if (line.then === 'commit') await txn.commit()
+    if (line.then === 'run') await txns.run(work)
     return value
   }
   const result = await txns.run(work, runOptions).catch((error) => {
@@ -73,7 +77,7 @@ function options(text, signal) {
     const camel = name.replace(/-[a-z]/g, (part) => part[1].toUpperCase())
     const time = /^(\d+)(ms|s)$/.exec(value)
     if (time) found[camel] = Number(time[1]) * (time[2] === 's' ? 1000 : 1)
-    else if (name === 'after') found.after = BigInt(value)
+    else if (name === 'after') found.after = value
     else if (value === 'no') found[camel] = 0
     else found[camel] = value === 'true' ? true : value === 'false' ? false : value
   }
@@ -90,7 +94,7 @@ async function serve(operate, id, operation, line) {
     const token = error.token === undefined ? '' : `token=${error.token}`
     const reason = error.reason === undefined ? '' : `reason=${error.reason} `
     assert.equal(error instanceof ConflictError, error.reason === 'conflict')
-    const details = () => `hint=${hex(error.hint)} message=${hex(error.message)} ${reason}${token}`
+    const details = () => `hint=${hex(error.hint)} message=${hex(error.message)} ${reason}${error.failedCheck === undefined ? token : failedText(error)}`
     if (error === abort.signal.reason) say(`${id} error class=cancelled retryable=false`)
     else if (error instanceof FerriteError)
       say(`${id} error class=${error.kind} retryable=${error.retryable} ${details()}`)
@@ -116,4 +120,5 @@ function listen(operate) {
 
 module.exports = {
   bytes, list, valueText, numberText, pairsText, batchText, entriesText, check, mutation, increment, options, listen,
+  checkpointText, failedText, expiryOf,
 }

@@ -1,5 +1,5 @@
 // Compiled only: the types are those that users need.
-import { Check, FerriteError, LATEST, Mutation, RawClient, TxnClient, tuple, type Entry, type Kind } from '../index.js'
+import { Check, FerriteError, Mutation, RawClient, open, tuple, type Entry, type Kind } from '../index.js'
 
 export async function use(): Promise<number> {
   const raw = await RawClient.connect(['127.0.0.1:2379'], { deadline: 500 })
@@ -15,29 +15,29 @@ export async function use(): Promise<number> {
   pairs += told.length
   raw.close()
 
-  const txns = await TxnClient.connect('127.0.0.1:2379')
-  const sum: number = await txns.transaction(async (txn) => {
+  const txns = await open('127.0.0.1:2379')
+  const sum: number = await txns.run(async (txn) => {
     await txn.insert('a', swap.previous ?? '')
     return (await txn.getForUpdate('b'))?.length ?? 0
   }, { pessimistic: true, lockWait: 0 })
-  const deleted: bigint = await txns.run(async (txn) => {
+  const deleted: number = await txns.run(async (txn) => {
     const entry: Entry | undefined = await txn.getEntry('a')
     await txn.put('a', 'b', { expiresAt: entry?.expiresAt })
-    return txn.deleteRange('b', 'c')
+    return txn.deleteRange({ start: 'b', end: 'c' })
   }, { deadline: 1000, lockAfter: 1 })
-  const applied = await txns.apply([Check.commitTs('a', 1n)], [Mutation.add('n', deleted), Mutation.put('a', 'b', { ttl: 1000 })])
+  const applied = await txns.tryApply([Check.commitTs('a', 1n)], [Mutation.add('n', deleted), Mutation.put('a', 'b', { ttl: 1000 })])
   const number: bigint | undefined = applied.committed ? applied.counters[0] : applied.current?.commitTs
   const counters: bigint[] = await txns.withLock('lock', async (lease) => {
     await txns.run((txn) => txn.guard(lease), { serializable: true, signal: lease.signal })
-    return (await txns.applyOrThrow([lease.guard(), Check.atLeast('n', 1)], [Mutation.add('n', -1, { ttlMs: 1 })])).counters
+    return (await txns.apply([lease.guard(), Check.atLeast('n', 1)], [Mutation.add('n', -1, { ttl: 1 })])).counters
   }, { ttl: 30_000, value: 'ada' })
   pairs += counters.length
   // @ts-expect-error: checks come first
   await txns.apply([Mutation.delete('a')], [])
-  for await (const entry of (await txns.snapshot(number)).scanEntries({ prefix: 'a' })) pairs += entry.value.length
-  const snapshot = await txns.snapshot(LATEST, { readFrom: 'replica' })
+  for await (const [, entry] of (await txns.snapshot(number)).scanEntries({ prefix: 'a' })) pairs += entry.value.length
+  const snapshot = await txns.snapshot(undefined, { readFrom: 'replica' })
   try {
-    await snapshot.batchGet(['a', Buffer.from('b')])
+    await snapshot.getMany(['a', Buffer.from('b')])
   } catch (error) {
     if (!(error instanceof FerriteError)) throw error
     const kind: Kind = error.kind
@@ -46,7 +46,7 @@ export async function use(): Promise<number> {
     if (outcome.state === 'committed') console.log(outcome.commitTs + 1n)
   }
   for await (const batch of await txns.watch({ prefix: 'a', after: 1n, oldValues: true })) {
-    const checkpoint: bigint = batch.checkpoint
+    const checkpoint: string | undefined = batch.checkpoint
     console.log(checkpoint, batch.changes.map((change) => change.kind === 'put' && change.oldValue?.length))
   }
   // @ts-expect-error: a number is no key

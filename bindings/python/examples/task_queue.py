@@ -10,32 +10,29 @@ from __future__ import annotations
 import argparse
 import asyncio
 
-from ferrite_client import LockedError, Transaction, TxnClient
+from ferrite_client import LockedError, aio
 
 TODO, DONE = b"queue/todo/", b"queue/done/"
 
 
-def after(prefix: bytes) -> bytes:
-    """The first key behind all that begin with a prefix."""
-    return prefix[:-1] + bytes([prefix[-1] + 1])
-
-
-async def add(txn: Transaction, tasks: int) -> None:
+async def add(txn: aio.Transaction[bytes], tasks: int) -> None:
     """Tasks are added all at once; what an earlier run left is forgotten."""
     for prefix in (TODO, DONE):
         await txn.delete_range(prefix=prefix)
-    await txn.batch_put((TODO + b"%06d" % number, b"%d" % number) for number in range(tasks))
+    await txn.put_many((TODO + b"%06d" % number, b"%d" % number) for number in range(tasks))
 
 
-async def take_one(txn: Transaction, worker: int) -> bool:
+async def take_one(txn: aio.Transaction[bytes], worker: int) -> bool:
     """Does the first task that nobody else holds; False if none is left."""
     is_empty = True
-    async for key, _ in txn.scan(TODO, after(TODO), limit=32):
+    async for key, _ in txn.scan(TODO, limit=32):
         is_empty = False
+        savepoint = await txn.savepoint()
         try:
             task = await txn.get_for_update(key)
         except LockedError:
-            # Somebody else is at it.
+            # Another worker has it.
+            await txn.rollback_to(savepoint)
             continue
         if task is None:
             continue
@@ -45,18 +42,19 @@ async def take_one(txn: Transaction, worker: int) -> bool:
     return not is_empty
 
 
-async def work(txns: TxnClient, worker: int) -> None:
-    while await txns.run(lambda txn: take_one(txn, worker), pessimistic=True, lock_wait=0):
+async def work(db: aio.Database[bytes], worker: int) -> None:
+    # The lock protects a task. A serializable scan would conflict with every other worker.
+    while await db.run(lambda txn: take_one(txn, worker), pessimistic=True, lock_wait=0, serializable=False):
         pass
 
 
 async def main(flags: argparse.Namespace) -> None:
-    txns = await TxnClient.connect(flags.pd, deadline=20.0, ca=flags.ca, cert=flags.cert, key=flags.key)
-    await txns.run(lambda txn: add(txn, flags.tasks))
-    await asyncio.gather(*(work(txns, worker) for worker in range(flags.workers)))
-    snapshot = txns.snapshot()
-    done = [pair async for pair in snapshot.scan(DONE, after(DONE))]
-    left = [pair async for pair in snapshot.scan(TODO, after(TODO))]
+    db = await aio.open(flags.pd, deadline=20.0, ca=flags.ca, cert=flags.cert, key=flags.key)
+    await db.run(lambda txn: add(txn, flags.tasks))
+    await asyncio.gather(*(work(db, worker) for worker in range(flags.workers)))
+    snapshot = db.snapshot()
+    done = [pair async for pair in snapshot.scan(DONE)]
+    left = [pair async for pair in snapshot.scan(TODO)]
     assert len(done) == flags.tasks and not left, f"{len(done)} done, {len(left)} left"
     by = {value.rsplit(b" ", 1)[1] for _, value in done}
     print(f"{len(done)} tasks done once each, by {len(by)} workers")

@@ -16,7 +16,7 @@ async def main(endpoints: str) -> None:
             for change in batch.changes:
                 print(change.key, f"= {change.value}" if change.kind == "put" else "was deleted")
             # A service would store the checkpoint, and resume with `after=checkpoint`.
-            if batch.checkpoint >= commit_ts:
+            if batch.checkpoint_ts >= commit_ts:
                 break
 
 

@@ -10,28 +10,17 @@
     db = await ferrite_client.aio.open("127.0.0.1:2379", text=True)
     await db.put(("user", 42), "ada", ttl=3600)
 
-:class:`TxnClient` and :class:`RawClient` are TiKV's API. Their methods return a :class:`Call`: ``await`` it, or ``.wait()`` for it.
+:class:`RawClient` has the raw keys. Its methods return a :class:`Call`: ``await`` it, or ``.wait()`` for it.
 """
 
 from . import aio, tuples
-from .batches import Applied, Check, Entry, Mutation
-from .calls import Call, EntryScan, Scan
-from .clients import (
-    LATEST,
-    Checksum,
-    ClientOptions,
-    RawClient,
-    ReadFrom,
-    Snapshot,
-    Swap,
-    Transaction,
-    TransactionStart,
-    TxnClient,
-)
-from .database import Database
+from .batches import Check, Mutation
+from .calls import Call, Scan
+from .database import Database, Lock, Snapshot, Transaction, Watch
 from .database import open as open  # not in `__all__`, so that `import *` does not hide the built-in
 from .errors import (
     AbortedError,
+    CheckFailedError,
     ClosedError,
     ConfigurationError,
     ConflictError,
@@ -47,18 +36,18 @@ from .errors import (
     TooOldError,
     UndeterminedError,
 )
-from .leases import Lease, LeaseStart
-from .runs import Outcome, RunOptions
-from .watch import Change, ChangeBatch, Watch
+from .options import ClientOptions, ReadFrom, RunOptions, TransactionOptions, WatchOptions
+from .raw import Checksum, RawClient, RawWatch, Swap
+from .results import Applied, Change, ChangeBatch, Entry, Outcome
 
 __all__ = [
-    "LATEST",
     "AbortedError",
     "Applied",
     "Call",
     "Change",
     "ChangeBatch",
     "Check",
+    "CheckFailedError",
     "Checksum",
     "ClientOptions",
     "ClosedError",
@@ -68,17 +57,16 @@ __all__ = [
     "DeadlineError",
     "DeadlockError",
     "Entry",
-    "EntryScan",
     "ExistsError",
     "FerriteError",
-    "Lease",
     "LeaseLostError",
-    "LeaseStart",
+    "Lock",
     "LockedError",
     "Mutation",
     "NotFoundError",
     "Outcome",
     "RawClient",
+    "RawWatch",
     "ReadFrom",
     "RefusedError",
     "RetryableError",
@@ -88,10 +76,10 @@ __all__ = [
     "Swap",
     "TooOldError",
     "Transaction",
-    "TransactionStart",
-    "TxnClient",
+    "TransactionOptions",
     "UndeterminedError",
     "Watch",
+    "WatchOptions",
     "aio",
     "tuples",
 ]

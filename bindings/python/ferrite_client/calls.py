@@ -11,15 +11,12 @@ from typing import Any, Generic, TypeVar
 from weakref import WeakKeyDictionary
 
 from . import greenlets
-from ._native import Hub, Operation, Started, Txn
+from ._native import Hub, Operation, Started
 from ._native import Scan as NativeScan
-from .batches import Entry
 
 T = TypeVar("T")
 
 _hubs: WeakKeyDictionary[asyncio.AbstractEventLoop, Hub] = WeakKeyDictionary()
-#: The transactions whose commits are held back until an event loop has run.
-held_commits: dict[Txn, asyncio.AbstractEventLoop] = {}
 
 
 def _hub(loop: asyncio.AbstractEventLoop) -> Hub:
@@ -75,21 +72,16 @@ class Call(Generic[T]):
         if loop is not None and loop in _hubs:
             # What tasks of this thread began before may be what this call waits for.
             _hubs[loop].hand_over()
-            for txn, owner in held_commits.copy().items():
-                if owner is loop:
-                    txn.resume()
         waiters = greenlets.current()
         answer = self._operation.wait() if waiters is None else waiters.wait(self._operation)
         return answer if self._shape is None else self._shape(answer)
 
 
-class _Pages(Generic[T]):
+class Pages(Generic[T]):
     """The items of a scan, page by page."""
 
-    def __init__(self, native: NativeScan, read: Callable[..., Call[Any]]) -> None:
+    def __init__(self, native: NativeScan) -> None:
         self._native = native
-        #: Creates a call of the scan's source. It also keeps that alive, because a transaction that is forgotten ends.
-        self._read = read
         #: Read, but not given yet.
         self._pairs: deque[T] = deque()
 
@@ -113,11 +105,11 @@ class _Pages(Generic[T]):
 
     def page(self, pairs_max: int = 0) -> Call[list[T]]:
         """Reads up to ``pairs_max`` pairs, or about 1 MiB if it is 0. The page is empty at the end."""
-        return self._read(_Reading(self, pairs_max))
+        return Call(_Reading(self, pairs_max))
 
     def _more(self) -> Call[bool]:
         """Reads on; whether there was more."""
-        return self._read(_Reading(self, 0), self._keep)
+        return Call(_Reading(self, 0), self._keep)
 
     def _keep(self, page: list[T]) -> bool:
         self._pairs.extend(page)
@@ -130,13 +122,9 @@ class _Pages(Generic[T]):
                 yield self._pairs.popleft()
 
 
-class Scan(_Pages[tuple[bytes, bytes]]):
+class Scan(Pages[tuple[bytes, bytes]]):
     """Pairs of a range, page by page: ``async for key, value in scan``, or ``for`` in a blocking program. Left and read on, also after a failure or
     a time-out, it goes on there."""
-
-
-class EntryScan(_Pages[Entry]):
-    """Like :class:`Scan`, for entries."""
 
 
 class _Reading(Generic[T]):
@@ -148,7 +136,7 @@ class _Reading(Generic[T]):
     _reader: asyncio.Future[list[T]]
     _started: Started
 
-    def __init__(self, scan: _Pages[T], pairs_max: int) -> None:
+    def __init__(self, scan: Pages[T], pairs_max: int) -> None:
         self._scan = scan
         self._pairs_max = pairs_max
         #: What the reader was given, but may not have taken.

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from datetime import timedelta
 from typing import Any
 
@@ -25,8 +25,12 @@ def encode_key(key: Key) -> bytes:
 
 def encode_keys(keys: Iterable[Key]) -> list[bytes]:
     if isinstance(keys, str | bytes | tuple):
-        raise TypeError(f"get_many() takes a list of keys, but a {type(keys).__name__} is a single key")
+        raise TypeError(f"expected a list of keys, but a {type(keys).__name__} is a single key")
     return [encode_key(key) for key in keys]
+
+
+def encode_pairs(pairs: Mapping[Any, Value] | Iterable[tuple[Key, Value]]) -> list[tuple[bytes, bytes]]:
+    return [(encode_key(key), encode_value(value)) for key, value in (pairs.items() if isinstance(pairs, Mapping) else pairs)]
 
 
 def encode_value(value: Value) -> bytes:
@@ -56,9 +60,10 @@ def encode_deleted_range(prefix: Key | None, start: Key | None, end: Key | None)
     return encode_range(prefix, start, end)
 
 
-def check_limit(limit: int | None) -> None:
+def encode_limit(limit: int | None) -> int:
     if limit is not None and limit < 0:
         raise ValueError(f"limit is {limit}: expected at least 0, or None for no limit")
+    return 2**64 - 1 if limit is None else limit
 
 
 def decode_text(value: bytes) -> str:
@@ -87,12 +92,15 @@ def seconds(duration: float | timedelta) -> float:
     return duration.total_seconds() if isinstance(duration, timedelta) else duration
 
 
-def ttl_ms(ttl: float | timedelta | None) -> int | None:
-    return None if ttl is None else _milliseconds("ttl", seconds(ttl), "seconds or a timedelta")
-
-
-def expires_at_ms(expires_at: float | None) -> int | None:
-    return None if expires_at is None else _milliseconds("expires_at", expires_at, "seconds since the Unix epoch")
+def encode_expiry(ttl: float | timedelta | None, expires_at: float | None, keep_ttl: bool = False) -> tuple[int, int]:
+    """Returns the library's kind of expiry, and its milliseconds."""
+    if (ttl is not None) + (expires_at is not None) + keep_ttl > 1:
+        raise ValueError("a write has more than one of ttl, expires_at and keep_ttl: pass only one")
+    if ttl is not None:
+        return 1, _milliseconds("ttl", seconds(ttl), "seconds or a timedelta")
+    if expires_at is not None:
+        return 2, _milliseconds("expires_at", expires_at, "seconds since the Unix epoch")
+    return 3 if keep_ttl else 0, 0
 
 
 def _milliseconds(name: str, time: float, expected: str) -> int:

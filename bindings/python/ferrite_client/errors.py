@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from ._native import Receipt
+from typing import Any
+
+from .results import Entry, EntryFields, decode_entry
 
 
 class FerriteError(Exception):
@@ -11,9 +13,7 @@ class FerriteError(Exception):
     kind: str = "internal"
     #: The error code, such as ``conflict`` or ``no_grant``, if there is one. It is more specific than the kind.
     reason: str | None = None
-    #: Set if a write of a transaction was rejected.
-    _receipt: Receipt | None = None
-    #: Identifies an undetermined commit or batch, for :meth:`TxnClient.outcome`.
+    #: Identifies an undetermined commit or batch, for :meth:`Database.outcome`.
     token: str | None = None
 
     def __init__(self, message: str, hint: str, retryable: bool, key: bytes | None) -> None:
@@ -24,9 +24,9 @@ class FerriteError(Exception):
         #: The key that caused the error, if any.
         self.key = key
 
-    def __reduce__(self) -> tuple[type[FerriteError], tuple[str, str, bool, bytes | None], dict[str, str | None]]:
+    def __reduce__(self) -> tuple[type[FerriteError], tuple[str, str, bool, bytes | None], dict[str, Any]]:
         """Processes send each other what was raised."""
-        return type(self), (self.args[0], self.hint, self.retryable, self.key), {"token": self.token, "reason": self.reason}
+        return type(self), (self.args[0], self.hint, self.retryable, self.key), vars(self)
 
     def __str__(self) -> str:
         return f"{super().__str__()} (hint: {self.hint})"
@@ -68,10 +68,6 @@ class AbortedError(FerriteError):
     kind = "aborted"
 
 
-class AbortedByConflictError(AbortedError, ConflictError):
-    """A conflict with a transaction that was still committing. Programs for 0.5.0 and earlier catch it as AbortedError."""
-
-
 class ExistsError(FerriteError):
     """An inserted key already exists."""
 
@@ -79,7 +75,7 @@ class ExistsError(FerriteError):
 
 
 class UndeterminedError(FerriteError):
-    """It is unknown whether a write was applied. For a commit or a batch, pass ``token`` to :meth:`TxnClient.outcome`."""
+    """It is unknown whether a write was applied. For a commit or a batch, pass ``token`` to :meth:`Database.outcome`."""
 
     kind = "undetermined"
 
@@ -126,6 +122,16 @@ class LeaseLostError(FerriteError):
     kind = "lease_lost"
 
 
+class CheckFailedError(FerriteError):
+    """A check of :meth:`Database.apply` did not hold. Nothing was changed."""
+
+    kind = "check_failed"
+    #: The position of the first check that failed.
+    failed_check: int
+    #: What the key of that check held instead, or None if it was absent.
+    current: Entry[Any] | None
+
+
 _KINDS: dict[str, type[FerriteError]] = {
     error.kind: error
     for error in (
@@ -144,6 +150,7 @@ _KINDS: dict[str, type[FerriteError]] = {
         ClosedError,
         TooOldError,
         LeaseLostError,
+        CheckFailedError,
     )
 }
 
@@ -154,14 +161,14 @@ def _make(
     hint: str,
     retryable: bool,
     key: bytes | None,
-    receipt: Receipt | None,
+    check: tuple[int, EntryFields | None] | None,
     token: str | None,
     reason: str | None,
 ) -> FerriteError:
     """The error of a kind; called by the extension."""
-    error_type = AbortedByConflictError if (kind, reason) == ("aborted", "conflict") else _KINDS.get(kind, FerriteError)
-    error = error_type(message, hint, retryable, key)
+    error = _KINDS.get(kind, FerriteError)(message, hint, retryable, key)
     error.reason = reason
-    error._receipt = receipt
+    if isinstance(error, CheckFailedError) and check is not None:
+        error.failed_check, error.current = check[0], decode_entry(check[1], bytes)
     error.token = token
     return error

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Callable
 
-from .clients import TxnClient
+from ._native import Txns
 from .errors import ClosedError, ConfigurationError
 
 _forks = 0
@@ -32,12 +32,12 @@ def check_lock_owner(process: tuple[int, int]) -> None:
 class PerProcess:
     """A client that connects again after a fork. It has no lock, which another thread could hold during the fork."""
 
-    def __init__(self, connect: Callable[[], TxnClient]) -> None:
+    def __init__(self, connect: Callable[[], Txns]) -> None:
         self._connect = connect
         self._clients = {this_process(): connect()}
         self._is_closed = False
 
-    def get(self) -> TxnClient:
+    def get(self) -> Txns:
         process = this_process()
         if process not in self._clients and not self._is_closed:
             # If several threads connect at once, all use the first client.

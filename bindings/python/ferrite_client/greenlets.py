@@ -77,10 +77,6 @@ class Waiters:
             if self._count == 0:
                 self._watcher.stop()
 
-    def pause(self) -> None:
-        """Lets the greenlets that are ready run."""
-        import_module("gevent").sleep(0)
-
     def _settle(self) -> None:
         if self.pid != os.getpid():
             # A forked process shares the hub's socket, and must not consume its parent's wake-ups.

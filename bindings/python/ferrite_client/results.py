@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any, Generic, Literal, TypeVar
-
-from . import batches, watch
+from typing import Any, Generic, Literal, NamedTuple, TypeVar
 
 #: The type of the values that are read: str with ``text=True``, and else bytes.
 V = TypeVar("V", bound=str | bytes)
+#: The key, the value, the commit timestamp and the expiry in milliseconds.
+type EntryFields = tuple[bytes, bytes, int, int | None]
 
 
 @dataclass(frozen=True)
@@ -25,7 +25,7 @@ class Entry(Generic[V]):
 
 @dataclass(frozen=True)
 class Applied(Generic[V]):
-    """The result of :meth:`Database.apply`. It is true if the batch was committed."""
+    """The result of :meth:`Database.apply` and :meth:`Database.try_apply`. It is true if the batch was committed."""
 
     committed: bool
     commit_ts: int | None
@@ -33,7 +33,7 @@ class Applied(Generic[V]):
     counters: list[int]
     #: The position of the first check that failed.
     failed_check: int | None
-    #: What the key of that check held instead, or None if it was absent. Its expiry is rounded up to a second.
+    #: What the key of that check held instead, or None if it was absent.
     current: Entry[V] | None
 
     def __bool__(self) -> bool:
@@ -68,40 +68,57 @@ class ChangeBatch(Generic[V]):
     """Whole transactions in commit order. A batch without changes reports progress."""
 
     changes: list[Change[V]]
-    #: Every change up to this timestamp has been delivered. Pass it as ``after`` to resume.
-    checkpoint: int
-    #: Whether these are initial values. The checkpoint is 0 in all such batches but the last.
+    #: Pass this text as ``after`` to resume. It is None in all batches of a snapshot but the last.
+    checkpoint: str | None
+    #: Every change up to this timestamp has been delivered.
+    checkpoint_ts: int
+    #: Whether these are initial values.
     snapshot: bool
+
+
+class Outcome(NamedTuple):
+    """The result of :meth:`Database.outcome`."""
+
+    #: After ``too_old`` it may have been committed, but GC or a break in history may have removed the record of that.
+    state: Literal["committed", "rolled_back", "too_old"]
+    #: Set if it was committed.
+    commit_ts: int | None
 
 
 def decode_value(value: bytes | None, decode: Callable[[bytes], V]) -> V | None:
     return None if value is None else decode(value)
 
 
-def decode_entry(entry: batches.Entry | None, decode: Callable[[bytes], V]) -> Entry[V] | None:
-    return None if entry is None else Entry(decode(entry.value), entry.commit_ts, _seconds(entry.expires_at_ms))
+def decode_values(keys: list[bytes], pairs: list[tuple[bytes, bytes]], decode: Callable[[bytes], V]) -> list[V | None]:
+    found = dict(pairs)
+    return [decode_value(found.get(key), decode) for key in keys]
 
 
-def decode_applied(done: batches.Applied, decode: Callable[[bytes], V]) -> Applied[V]:
-    return Applied(done.committed, done.commit_ts, done.counters, done.failed_check, decode_entry(done.current, decode))
+def decode_entry(fields: EntryFields | None, decode: Callable[[bytes], V]) -> Entry[V] | None:
+    return None if fields is None else Entry(decode(fields[1]), fields[2], _seconds(fields[3]))
 
 
-def decode_batch(batch: watch.ChangeBatch, decode_key: Callable[[bytes], Any], decode: Callable[[bytes], V]) -> ChangeBatch[V]:
+def decode_entries(keys: list[bytes], entries: list[EntryFields], decode: Callable[[bytes], V]) -> list[Entry[V] | None]:
+    found = {fields[0]: fields for fields in entries}
+    return [decode_entry(found.get(key), decode) for key in keys]
+
+
+def decode_batch(fields: tuple[Any, ...], decode_key: Callable[[bytes], Any], decode: Callable[[bytes], V]) -> ChangeBatch[V]:
     changes = [
         Change(
-            kind=change.kind,
-            key=decode_key(change.key),
-            end_key=decode_key(change.end_key) if change.end_key else None,
-            value=decode(change.value) if change.kind == "put" else None,
-            old_value=decode_value(change.old_value, decode),
-            commit_ts=change.value_ts,
-            start_ts=change.start_ts,
-            expires_at=_seconds(change.expires_at_ms),
-            is_expiry=change.is_expiry,
+            kind=kind,
+            key=decode_key(key),
+            end_key=decode_key(end_key) if end_key else None,
+            value=decode(value) if kind == "put" else None,
+            old_value=decode_value(old_value, decode),
+            commit_ts=commit_ts,
+            start_ts=start_ts,
+            expires_at=_seconds(expires_at_ms),
+            is_expiry=is_expiry,
         )
-        for change in batch.changes
+        for kind, key, end_key, value, old_value, commit_ts, start_ts, expires_at_ms, is_expiry in fields[0]
     ]
-    return ChangeBatch(changes, batch.checkpoint, batch.snapshot)
+    return ChangeBatch(changes, *fields[1:])
 
 
 def _seconds(milliseconds: int | None) -> float | None:

@@ -1,128 +1,60 @@
-"""Runs a function in a transaction until it commits. The library decides when to retry."""
+"""What the transactions of both APIs share: the reports for the commit rule, and the detection of a run within another."""
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
-import inspect
-from collections.abc import Callable, Generator
-from typing import TYPE_CHECKING, Any, Literal, NamedTuple, TypedDict, TypeVar
+from collections.abc import Callable, Iterator
+from contextvars import ContextVar
 
-from ._native import Operation, Txn
+from ._native import Txn, Txns
 from .calls import Call
-from .errors import FerriteError
-from .writes import Commit
+from .errors import ConfigurationError, FerriteError
+from .options import RunOptions, as_text
 
-if TYPE_CHECKING:
-    from .clients import Transaction
-
-T = TypeVar("T")
+#: Holds True while a function of this context runs. Tasks that outlive the function share the list, and so see its end.
+_is_in_function: ContextVar[list[bool]] = ContextVar("ferrite_run")
 
 
-class RunOptions(TypedDict, total=False):
-    """Options of :meth:`TxnClient.run`; missing or None values select the default. See also :meth:`TxnClient.begin`."""
+class Activity:
+    """The library enforces the commit rule. This reports the two things that only Python can see: a write that raised or was
+    cancelled here, and a call whose result has not reached the program."""
 
-    #: No attempt starts after this many seconds, 30 by default. Each call has the client's deadline.
-    deadline: float | None
-    #: After this many conflicts, 3 by default, an attempt first locks the keys of the earlier ones.
-    lock_after: int | Literal["never"] | None
-    pessimistic: bool | None
-    serializable: bool | None
-    lock_wait: float | None
-    async_commit: bool | None
-    one_phase: bool | None
-    causal: bool | None
+    def __init__(self, native: Txn) -> None:
+        self._native = native
+        self._in_flight: set[object] = set()
+
+    def begin(self, is_write: bool) -> Callable[[BaseException | None], None]:
+        """Notes a call. Returns the function to call at its end, with its exception if it has one."""
+        call = object()
+        self._in_flight.add(call)
+
+        def on_end(error: BaseException | None) -> None:
+            # The library has recorded its own errors, except those about arguments.
+            is_recorded = isinstance(error, FerriteError) and not isinstance(error, ConfigurationError)
+            if is_write and error is not None and not is_recorded:
+                self._native.fail_write(type(error).__name__)
+            self._in_flight.discard(call)
+
+        return on_end
+
+    def before_commit(self) -> None:
+        if self._in_flight:
+            self._native.fail_in_flight()
+        else:
+            self._native.report_idle()
 
 
-class Outcome(NamedTuple):
-    """The result of :meth:`TxnClient.outcome`."""
-
-    #: After ``too_old`` it may have been committed, but GC or a break in history may have removed the record of that.
-    state: Literal["committed", "rolled_back", "too_old"]
-    #: Set if it was committed.
-    commit_ts: int | None
+def start_run(client: Txns, options: RunOptions) -> Call[Txn]:
+    """Returns the call that gives the first attempt."""
+    return Call(client.run(as_text(options, RunOptions), any(_is_in_function.get([]))))
 
 
-class Run(Call[T]):
-    """The attempts of a function. The call that ends an attempt returns the next one, if there is a retry."""
-
-    __slots__ = ("_first", "_function", "_wrap")
-
-    def __init__(self, first: Operation, function: Callable[[Transaction], Any], wrap: Callable[[Txn], Transaction]) -> None:
-        super().__init__(first)
-        self._first: Call[Txn] = Call(first)
-        self._function = function
-        self._wrap = wrap
-
-    def __await__(self) -> Generator[Any, None, T]:
-        return self._run().__await__()
-
-    async def _run(self) -> T:
-        attempt = await self._first
-        while True:
-            try:
-                following, result = await self._attempt(self._wrap(attempt))
-            except asyncio.CancelledError:
-                # The traceback may keep the transaction and its locks alive.
-                with contextlib.suppress(FerriteError):
-                    await Call(attempt.end_run())
-                raise
-            if not isinstance(following, Txn):
-                value: T = result
-                return value
-            attempt = following
-
-    async def _attempt(self, txn: Transaction) -> tuple[object, Any]:
-        """Returns the reply to the attempt's last call, and the function's result."""
+@contextlib.contextmanager
+def in_function() -> Iterator[None]:
+    """Surrounds each call of a run's function."""
+    is_running = [True]
+    with _is_in_function.set(is_running):
         try:
-            result = self._function(txn)
-            if inspect.isawaitable(result):
-                result = await result
-            if txn._given_up:
-                # The function may not have awaited its rollback. This one fails.
-                await txn.rollback()
-        except Exception:
-            following: Txn | None = await Call(txn._native.abort_attempt())
-            if following is None:
-                raise
-            return following, None
-        return await Commit(txn._native.commit_attempt(), txn._activity, has_returned=True), result
-
-    def wait(self) -> T:
-        attempt = self._first.wait()
-        while True:
-            try:
-                following, result = self._attempt_blocking(self._wrap(attempt))
-            except BaseException:
-                # After Ctrl-C or a timeout of gevent, the transaction is still open.
-                with contextlib.suppress(FerriteError):
-                    Call(attempt.end_run()).wait()
-                raise
-            if not isinstance(following, Txn):
-                value: T = result
-                return value
-            attempt = following
-
-    def _attempt_blocking(self, txn: Transaction) -> tuple[object, Any]:
-        """Like :meth:`_attempt`, for a function that blocks."""
-        try:
-            result = _waited(self._function(txn))
-            if txn._given_up:
-                txn.rollback().wait()
-        except Exception:
-            following: Txn | None = Call(txn._native.abort_attempt()).wait()
-            if following is None:
-                raise
-            return following, None
-        return Commit(txn._native.commit_attempt(), txn._activity, has_returned=True).wait(), result
-
-
-def _waited(result: object) -> object:
-    """Completes the result of a function that blocks, such as ``lambda txn: txn.put(key, value)``."""
-    if isinstance(result, Call):
-        return result.wait()
-    if inspect.iscoroutine(result):
-        result.close()
-    if inspect.isawaitable(result):
-        raise TypeError("wait() cannot run an async function: await the run instead")
-    return result
+            yield
+        finally:
+            is_running.clear()

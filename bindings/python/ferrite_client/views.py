@@ -1,51 +1,58 @@
-"""The snapshots, transactions, watches and locks of a blocking :class:`Database`. Each wraps its awaitable counterpart."""
+"""The reads of a blocking :class:`Database`, its snapshots and its transactions."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
-from datetime import timedelta
-from itertools import starmap
-from typing import Any, Generic, Self
+import functools
+from collections import deque
+from collections.abc import Callable, Iterable
+from typing import Any, Generic, Self, cast
 
-from . import _native, batches, clients, codec, forks, leases, watch
-from .calls import Call
-from .codec import Key, Value
-from .errors import ClosedError
-from .results import (
-    Applied,
-    Change,
-    ChangeBatch,
-    Entry,
-    V,
-    decode_batch,
-    decode_entry,
-    decode_value,
-)
+from . import _native, codec
+from .calls import Call, Pages
+from .codec import Key
+from .results import Entry, EntryFields, V, decode_entries, decode_entry, decode_value, decode_values
 
-# Programs and pickles of 0.5.0 look for the results here.
-__all__ = ["Applied", "Change", "ChangeBatch", "Entry", "Lock", "Reader", "StaleReader", "Transaction", "V", "Watch"]
+
+def wait(operation: _native.Operation) -> Any:
+    return Call(operation).wait()
+
+
+def tracked[Method: Callable[..., Any]](*, is_write: bool = False) -> Callable[[Method], Method]:
+    """Passes each call of a method to :meth:`Reader._track`."""
+
+    def decorate(method: Method) -> Method:
+        @functools.wraps(method)
+        def call(self: Reader[Any], *arguments: Any, **options: Any) -> Any:
+            return self._track(lambda: method(self, *arguments, **options), is_write)
+
+        return cast(Method, call)
+
+    return decorate
 
 
 class Reader(Generic[V]):
     """The reads of a database, a snapshot and a transaction."""
 
-    def __init__(self, source: Callable[[], clients.Snapshot | clients.Transaction], decode: Callable[[bytes], V]) -> None:
+    def __init__(self, source: Callable[[], _native.Snapshot | _native.Txn], decode: Callable[[bytes], V]) -> None:
         self._source = source
         self._decode = decode
 
+    @tracked()
     def get(self, key: Key) -> V | None:
         """Returns the value of ``key``, or None if there is none."""
-        return self._value(self._source().get(codec.encode_key(key)).wait())
+        return decode_value(wait(self._source().get(codec.encode_key(key))), self._decode)
 
+    @tracked()
     def get_entry(self, key: Key) -> Entry[V] | None:
         """Like :meth:`get`, with the commit timestamp and the expiry."""
-        return decode_entry(self._source().get_entry(codec.encode_key(key)).wait(), self._decode)
+        entries: list[EntryFields] = wait(self._source().get_entry(codec.encode_key(key)))
+        return decode_entry(entries[0], self._decode) if entries else None
 
+    @tracked()
     def get_many(self, keys: Iterable[Key]) -> list[V | None]:
         """Returns the values of ``keys`` at one moment, in the same order."""
         encoded = codec.encode_keys(keys)
-        found = dict(self._source().batch_get(encoded).wait())
-        return [self._value(found.get(key)) for key in encoded]
+        return decode_values(encoded, wait(self._source().batch_get(encoded)), self._decode)
 
     def scan(
         self,
@@ -56,149 +63,78 @@ class Reader(Generic[V]):
         limit: int | None = None,
         reverse: bool = False,
         keys_only: bool = False,
-    ) -> Iterator[tuple[Any, V]]:
+    ) -> Scan[V]:
         """Yields the keys and values with a ``prefix``, from ``start`` inclusive to ``end`` exclusive, as they were at one moment.
 
         The prefix ``("user",)`` matches the longer tuples that begin with ``"user"``. The keys are tuples if an argument is one,
         and otherwise have the type of the values. A key that does not have that form is returned as bytes."""
-        bounds = codec.encode_range(prefix, start, end)
-        codec.check_limit(limit)
-        if limit == 0:
-            return iter(())
-        pairs = self._source().scan(*bounds, limit=limit or 0, reverse=reverse, keys_only=keys_only)
+        native = self._source().scan(*codec.encode_range(prefix, start, end), codec.encode_limit(limit), reverse, keys_only)
+        return Scan(self, Pages(native), codec.key_decoder(self._decode, prefix, start, end), lambda pair: self._decode(pair[1]))
+
+    @tracked()
+    def _next_page(self, pages: Pages[Any]) -> list[Any]:
+        return pages.page().wait()
+
+    def _track[T](self, call: Callable[[], T], is_write: bool) -> T:
+        """Makes a call. A transaction also counts it."""
+        return call()
+
+
+class Snapshot(Reader[V]):
+    """The reads of a database and of its snapshots."""
+
+    _source: Callable[[], _native.Snapshot]
+
+    def get_entries(self, keys: Iterable[Key]) -> list[Entry[V] | None]:
+        """Like :meth:`get_many`, with commit timestamps and expiries."""
+        encoded = codec.encode_keys(keys)
+        return decode_entries(encoded, wait(self._source().batch_get_entries(encoded)), self._decode)
+
+    def scan_entries(
+        self,
+        prefix: Key | None = None,
+        *,
+        start: Key | None = None,
+        end: Key | None = None,
+        limit: int | None = None,
+        reverse: bool = False,
+    ) -> Scan[Entry[V]]:
+        """Like :meth:`scan`, with an entry in place of each value."""
+        native = self._source().scan_entries(*codec.encode_range(prefix, start, end), codec.encode_limit(limit), reverse, False)
         decode_key = codec.key_decoder(self._decode, prefix, start, end)
-        # Unlike a generator, this continues after an error.
-        return starmap(lambda key, value: (decode_key(key), self._decode(value)), pairs)
-
-    def _value(self, value: bytes | None) -> V | None:
-        return decode_value(value, self._decode)
+        return Scan(self, Pages(native), decode_key, lambda fields: cast(Entry[V], decode_entry(fields, self._decode)))
 
 
-class StaleReader(Reader[V]):
+class StaleReader(Snapshot[V]):
     """The view of :meth:`Database.stale_snapshot`."""
-
-    def __init__(self, native: _native.Snapshot, decode: Callable[[bytes], V]) -> None:
-        super().__init__(lambda: clients.Snapshot(native), decode)
-        self._native = native
 
     def stale_time(self) -> float | None:
         """Returns when the primary had this state in seconds since the Unix epoch, or None on a primary. It counts as a read."""
-        time_ms: int | None = Call(self._native.stale_time()).wait()
+        time_ms: int | None = wait(self._source().stale_time())
         return None if time_ms is None else time_ms / 1000
 
 
-class Transaction(Reader[V]):
-    """A transaction of :meth:`Database.run` or :meth:`Database.begin`. Its reads see its own writes."""
+class Scan[T]:
+    """The pairs of a range: ``for key, value in scan``. A second loop continues where the first one stopped or failed."""
 
-    def __init__(self, txn: clients.Transaction, decode: Callable[[bytes], V]) -> None:
-        super().__init__(lambda: txn, decode)
-        self._txn = txn
-
-    def get_for_update(self, key: Key) -> V | None:
-        """Locks ``key`` and reads it. A pessimistic transaction reads the latest value."""
-        return self._value(self._txn.get_for_update(codec.encode_key(key)).wait())
-
-    def put(
-        self,
-        key: Key,
-        value: Value,
-        *,
-        ttl: float | timedelta | None = None,
-        expires_at: float | None = None,
-        keep_ttl: bool = False,
+    def __init__(
+        self, reader: Reader[Any], pages: Pages[Any], decode_key: Callable[[bytes], Any], decode: Callable[[Any], T]
     ) -> None:
-        """Sets ``key``. It takes at most one of the options of :meth:`Database.put`."""
-        ttl_ms, expires_at_ms = codec.ttl_ms(ttl), codec.expires_at_ms(expires_at)
-        pair = codec.encode_key(key), codec.encode_value(value)
-        self._txn.put(*pair, ttl_ms=ttl_ms, expires_at_ms=expires_at_ms, keep_ttl=keep_ttl).wait()
-
-    def delete(self, key: Key) -> None:
-        """Deletes ``key`` if it exists."""
-        self._txn.delete(codec.encode_key(key)).wait()
-
-    def delete_range(self, prefix: Key | None = None, *, start: Key | None = None, end: Key | None = None) -> int:
-        """Deletes the keys that :meth:`scan` would yield, and returns their number."""
-        return self._txn.delete_range(*codec.encode_deleted_range(prefix, start, end)).wait()
-
-    def guard(self, lock: Lock) -> None:
-        """Lets the transaction commit only while ``lock`` is held. Otherwise the commit raises LeaseLostError."""
-        self._txn.guard(lock._own_lease()).wait()
-
-
-class Watch(Generic[V]):
-    """The changes of a range, without gaps or duplicates: ``for batch in watch``. The end of a ``with`` block closes it."""
-
-    def __init__(self, inner: watch.Watch, decode_key: Callable[[bytes], Any], decode: Callable[[bytes], V]) -> None:
-        self._inner = inner
+        self._reader = reader
+        self._pages = pages
         self._decode_key = decode_key
         self._decode = decode
-        #: A batch that could not be decoded stays here, so that a second loop cannot skip it.
-        self._received: watch.ChangeBatch | None = None
-        #: The checkpoint of the last batch. Before the first, it is the start timestamp, or 0 if a snapshot comes first.
-        self.checkpoint = inner.checkpoint
-
-    def close(self) -> None:
-        """Ends the watch and any loop over it, also in another thread."""
-        self._inner.close()
+        self._items: deque[Any] = deque()
 
     def __iter__(self) -> Self:
         return self
 
-    def __next__(self) -> ChangeBatch[V]:
-        try:
-            self._received = self._received or self._inner.next().wait()
-        except ClosedError:
-            raise StopIteration from None
-        batch = decode_batch(self._received, self._decode_key, self._decode)
-        self._received, self.checkpoint = None, batch.checkpoint
-        return batch
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self.close()
-
-
-class Lock:
-    """A lock from :meth:`Database.lock`. A thread of the library renews it until it is released or lost.
-
-    A process can pause at any moment, and so act after its lock has passed to another. Protect writes to the cluster with
-    :meth:`guard` or :meth:`Transaction.guard`, and those to other systems with ``token``.
-
-    The end of a ``with`` block releases it. If it was lost, and the block raised nothing, that raises LeaseLostError.
-    """
-
-    def __init__(self, start: leases.LeaseStart) -> None:
-        self._start = start
-        self._lease = start.__enter__()
-        self._process = forks.this_process()
-        #: The fencing token, which is greater than that of every earlier holder.
-        self.token = self._lease.token
-
-    @property
-    def is_held(self) -> bool:
-        """False once the lock was released or may be lost. True is only advice."""
-        return self._lease.is_held
-
-    def guard(self) -> batches.Check:
-        """Returns a check for :meth:`Database.apply` that holds only while the lock is held."""
-        return self._own_lease().guard()
-
-    def lost(self) -> bool:
-        """Waits until the lock is no longer held. Returns False if it was released instead of lost."""
-        return self._lease.lost().wait()
-
-    def release(self) -> bool:
-        """Frees the lock. Returns False if it had been lost. After an error, the lock is free within its TTL."""
-        return self._lease.release().wait()
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
-        self._start.__exit__(kind)
-
-    def _own_lease(self) -> leases.Lease:
-        forks.check_lock_owner(self._process)
-        return self._lease
+    def __next__(self) -> tuple[Any, T]:
+        if not self._items:
+            self._items.extend(self._reader._next_page(self._pages))
+        if not self._items:
+            raise StopIteration
+        # An item that cannot be decoded stays, so that a second loop cannot skip it.
+        pair = self._decode_key(self._items[0][0]), self._decode(self._items[0])
+        self._items.popleft()
+        return pair

@@ -1,89 +1,54 @@
-"""Watches and the changes that they deliver."""
+"""Watches, for blocking programs and for asyncio."""
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Iterator
-from contextlib import suppress
-from typing import Any, Literal, NamedTuple, Self
+from collections.abc import Callable
+from typing import Any, Generic, Self
 
-from ._native import Watch as NativeWatch
-from .batches import SnapshotTs, value_ts_of
+from . import _native, codec
 from .calls import Call
+from .codec import Key
 from .errors import ClosedError
+from .options import WatchOptions, as_text
+from .results import ChangeBatch, V, decode_batch
 
 
-class _ChangeFields(NamedTuple):
-    #: ``delete_range`` deleted all keys from ``key`` up to ``end_key``. ``ingest`` wrote that range in bulk: read it again.
-    kind: Literal["put", "delete", "delete_range", "ingest"]
-    key: bytes
-    #: The new value of a put.
-    value: bytes
-    #: The previous value, if the watch has ``old_values`` and the key existed.
-    old_value: bytes | None
-    #: The first key after the range. Empty for no bound, and for a single key.
-    end_key: bytes
-    #: All initial values have the timestamp of their snapshot.
-    commit_ts: int
-    #: Identifies the transaction.
-    start_ts: int
-    #: When the value expires, in seconds since the Unix epoch, rounded up.
-    expires_at: int | None
-
-
-class Change(_ChangeFields):
-    """One change of a watched key or range. The attributes below are not items of the tuple."""
-
-    #: The expiry in milliseconds.
-    expires_at_ms: int | None = None
-    #: Whether this is the delete of a key that had expired.
-    is_expiry: bool = False
-
-    @property
-    def value_ts(self) -> int:
-        """When the value was committed, for :meth:`Check.commit_ts`. It differs from ``commit_ts`` only in initial values."""
-        return value_ts_of(self.commit_ts)
-
-
-class ChangeBatch(NamedTuple):
-    """Whole transactions in commit order. A batch without changes reports progress."""
-
-    changes: list[Change]
-    #: Every change up to this timestamp has been delivered. Pass it as ``after`` to resume.
-    checkpoint: int
-    #: Whether these are initial values. The checkpoint is 0 in all such batches but the last.
-    snapshot: bool
-
-
-class Watch:
-    """The changes of a range, without gaps or duplicates: ``async for batch in watch``, or ``for`` in a blocking program.
-
-    Only one task may read at a time. A cancelled read loses nothing, and any other error ends the watch. The end of a ``with``
-    block closes it.
-    """
-
-    def __init__(self, native: NativeWatch) -> None:
+class _Batches(Generic[V]):
+    def __init__(self, native: _native.Watch, decode_key: Callable[[bytes], Any], decode: Callable[[bytes], V]) -> None:
         self._native = native
+        self._decode_key = decode_key
+        self._decode = decode
+        #: The library repeats a batch until this count grows, so one that is cancelled or cannot be decoded is not skipped.
         self._received = 0
-        #: The checkpoint of the last batch. Before the first, it is the start timestamp, or 0 if a snapshot comes first.
-        self.checkpoint = native.start()
+        #: Those of the last batch. Before the first, they are the start, or None and 0 if a snapshot comes first.
+        self.checkpoint, self.checkpoint_ts = native.start()
 
-    def next(self) -> Call[ChangeBatch]:
-        """Waits for the next batch, without a deadline."""
+    def next(self) -> Call[ChangeBatch[V]]:
+        """Returns a call that waits for the next batch, without a deadline."""
         return Call(self._native.next(self._received), self._receive)
 
     def close(self) -> None:
-        """Ends the watch and any loop over it."""
+        """Ends the watch and any loop over it, also in another thread or task."""
         self._native.close()
 
-    async def __aiter__(self) -> AsyncIterator[ChangeBatch]:
-        with suppress(ClosedError):
-            while True:
-                yield await self.next()
+    def _receive(self, fields: tuple[Any, ...]) -> ChangeBatch[V]:
+        batch = decode_batch(fields, self._decode_key, self._decode)
+        self._received += 1
+        self.checkpoint, self.checkpoint_ts = batch.checkpoint, batch.checkpoint_ts
+        return batch
 
-    def __iter__(self) -> Iterator[ChangeBatch]:
-        with suppress(ClosedError):
-            while True:
-                yield self.next().wait()
+
+class Watch(_Batches[V]):
+    """The changes of a range, without gaps or duplicates: ``for batch in watch``. The end of a ``with`` block closes it."""
+
+    def __iter__(self) -> Self:
+        return self
+
+    def __next__(self) -> ChangeBatch[V]:
+        try:
+            return self.next().wait()
+        except ClosedError:
+            raise StopIteration from None
 
     def __enter__(self) -> Self:
         return self
@@ -91,20 +56,42 @@ class Watch:
     def __exit__(self, *_: object) -> None:
         self.close()
 
-    def _receive(self, fields: tuple[list[tuple[Any, ...]], int, bool]) -> ChangeBatch:
-        changes, checkpoint, snapshot = fields
-        batch = ChangeBatch([_change(*change) for change in changes], checkpoint, snapshot)
-        self._received += 1
-        self.checkpoint = checkpoint
-        return batch
+
+class AwaitedWatch(_Batches[V]):
+    """The changes of a range, without gaps or duplicates: ``async for batch in watch``.
+
+    Only one task may read at a time, and a cancelled read loses nothing. The end of an ``async with`` block closes the watch."""
+
+    def __aiter__(self) -> Self:
+        return self
+
+    async def __anext__(self) -> ChangeBatch[V]:
+        try:
+            return await self.next()
+        except ClosedError:
+            raise StopAsyncIteration from None
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        self.close()
 
 
-def _change(fields: tuple[Any, ...], expires_at_ms: int | None, is_expiry: bool, value_ts: int) -> Change:
-    change = Change._make(fields)
-    if value_ts != change.commit_ts:
-        commit_ts = SnapshotTs(change.commit_ts)
-        commit_ts.value_ts = value_ts
-        change = change._replace(commit_ts=commit_ts)
-    if expires_at_ms is not None or is_expiry:
-        change.expires_at_ms, change.is_expiry = expires_at_ms, is_expiry
-    return change
+def start_watch[W: _Batches[Any]](
+    kind: type[W],
+    client: _native.Raw | _native.Txns,
+    decode: Callable[[bytes], Any],
+    keys: tuple[Key | None, Key | None, Key | None, Key | None],
+    options: WatchOptions,
+) -> Call[W]:
+    """``keys`` has the only key, the prefix, the start and the end."""
+    key, *bounds = keys
+    if key is None:
+        start, end = codec.encode_range(*bounds)
+    elif all(bound is None for bound in bounds):
+        start, end = codec.encode_key(key), codec.encode_key(key) + b"\0"
+    else:
+        raise TypeError("watch() takes either a key, or a prefix and a range")
+    decode_key = codec.key_decoder(decode, *keys)
+    return Call(client.watch(start, end, as_text(options, WatchOptions)), lambda native: kind(native, decode_key, decode))

@@ -16,7 +16,6 @@ fn _native(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_class::<hub::Hub>()?;
     module.add_class::<operation::Operation>()?;
     module.add_class::<operation::Started>()?;
-    module.add_class::<values::Receipt>()?;
     module.add_class::<objects::Raw>()?;
     module.add_class::<objects::Txns>()?;
     module.add_class::<objects::Txn>()?;
@@ -26,7 +25,6 @@ fn _native(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_class::<objects::Lease>()?;
     module.add_function(wrap_pyfunction!(objects::prefix_end, module)?)?;
     module.add_function(wrap_pyfunction!(objects::connect_raw, module)?)?;
-    module.add_function(wrap_pyfunction!(objects::connect_txns, module)?)?;
     module.add_function(wrap_pyfunction!(objects::open_database, module)?)?;
     Ok(())
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use binding::{Bytes, Expiry, Outcome, Receipt, ScanRequest};
+use binding::{Bytes, Expiry, ScanRequest};
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
 use pyo3::types::PyBytes;
@@ -12,19 +12,14 @@ use crate::values::{self, Blob};
 
 /// The arguments of [`binding::check`].
 type CheckFields = (u32, Blob, Blob, u64);
-/// `ttl`, `expires_at`, `ttl_ms` and `expires_at_ms`.
-type ExpiryFields = (Option<f64>, Option<u64>, Option<u64>, Option<u64>);
+/// The arguments of [`binding::expiry`].
+type ExpiryFields = (u32, u64);
 /// The arguments of [`binding::mutation`].
 type MutationFields = (u32, Blob, Blob, i64, ExpiryFields);
 
 #[pyfunction]
 pub fn connect_raw(endpoints: String, options: String) -> Operation {
     Operation::new(binding::Raw::connect(endpoints, options))
-}
-
-#[pyfunction]
-pub fn connect_txns(endpoints: String, options: String) -> Operation {
-    Operation::new(binding::Txns::connect(endpoints, options))
 }
 
 #[pyfunction]
@@ -115,7 +110,7 @@ impl Raw {
     }
 }
 
-/// A client for transactions.
+/// A database.
 #[pyclass(frozen, module = "ferrite_client._native")]
 pub struct Txns(pub binding::Txns);
 
@@ -137,21 +132,31 @@ impl Txns {
         Operation::new(self.0.begin(options)).quick()
     }
 
-    fn run(&self, options: String) -> Operation {
-        Operation::new(self.0.run(options)).quick()
+    fn run(&self, options: String, is_nested: bool) -> Operation {
+        Operation::new(self.0.run(options, is_nested)).quick()
     }
 
-    fn apply(&self, py: Python<'_>, checks: Vec<CheckFields>, mutations: Vec<MutationFields>) -> PyResult<Operation> {
+    fn apply(
+        &self,
+        py: Python<'_>,
+        checks: Vec<CheckFields>,
+        mutations: Vec<MutationFields>,
+        is_try: bool,
+    ) -> PyResult<Operation> {
         let check = |(kind, key, value, commit_ts): CheckFields| {
             binding::check(kind, key.0, value.0, commit_ts).map_err(|failure| values::error(py, failure))
         };
         let mutation = |(kind, key, value, operand, times): MutationFields| {
-            let expiry = expiry(py, times, false)?;
+            let expiry = expiry(py, times)?;
             binding::mutation(kind, key.0, value.0, operand, expiry).map_err(|failure| values::error(py, failure))
         };
         let checks: PyResult<Vec<_>> = checks.into_iter().map(check).collect();
         let mutations: PyResult<Vec<_>> = mutations.into_iter().map(mutation).collect();
-        Ok(Operation::new(self.0.apply(checks?, mutations?)))
+        Ok(if is_try {
+            Operation::new(self.0.try_apply(checks?, mutations?))
+        } else {
+            Operation::new(self.0.apply(checks?, mutations?))
+        })
     }
 
     fn lock(&self, key: Blob, value: Blob, options: String) -> Operation {
@@ -182,126 +187,94 @@ impl Txns {
     fn watch(&self, start: Blob, end: Blob, options: String) -> Operation {
         Operation::new(self.0.watch(binding::range(start.0, end.0), options))
     }
-
-    fn gc(&self, safe_point: u64) -> Operation {
-        Operation::new(self.0.gc(safe_point))
-    }
-
-    fn resolve_locks(&self, start: Blob, end: Blob, ts: u64) -> Operation {
-        Operation::new(self.0.resolve_locks(binding::range(start.0, end.0), ts))
-    }
 }
 
-/// A transaction.
+/// A transaction. Its calls take effect in the order of their creation, so each must be started at once.
 #[pyclass(frozen, module = "ferrite_client._native")]
 pub struct Txn(pub binding::Txn);
-
-impl Txn {
-    /// Creates a call that takes its place among the transaction's calls when it starts.
-    fn call<F>(&self, start: impl FnOnce(&binding::Txn) -> F + Send + 'static) -> Operation
-    where
-        F: Future<Output = Outcome> + Send + 'static,
-    {
-        let txn = self.0.clone();
-        Operation::deferred(move || start(&txn))
-    }
-
-    /// Like [`Txn::call`], but the commit fails if this call has not started by then.
-    fn write<F>(&self, start: impl FnOnce(&binding::Txn) -> F + Send + 'static) -> Operation
-    where
-        F: Future<Output = Outcome> + Send + 'static,
-    {
-        let announced = self.0.announce();
-        self.call(move |txn| {
-            let work = start(txn);
-            announced.inspect(Receipt::acknowledge);
-            work
-        })
-    }
-}
 
 #[pymethods]
 impl Txn {
     fn start_ts(&self) -> Operation {
-        self.call(|txn| txn.start_ts())
+        Operation::new(self.0.start_ts())
     }
 
     fn get(&self, key: Blob) -> Operation {
-        self.call(|txn| txn.get(key.0))
+        Operation::new(self.0.get(key.0))
     }
 
     fn get_entry(&self, key: Blob) -> Operation {
-        self.call(|txn| txn.get_entry(key.0))
+        Operation::new(self.0.get_entry(key.0))
     }
 
     fn batch_get(&self, keys: Vec<Blob>) -> Operation {
-        self.call(|txn| txn.batch_get(bytes(keys)))
+        Operation::new(self.0.batch_get(bytes(keys)))
     }
 
     fn get_for_update(&self, key: Blob) -> Operation {
-        self.write(|txn| txn.get_for_update(key.0))
+        Operation::new(self.0.get_for_update(key.0))
     }
 
     fn batch_get_for_update(&self, keys: Vec<Blob>) -> Operation {
-        self.write(|txn| txn.batch_get_for_update(bytes(keys)))
+        Operation::new(self.0.batch_get_for_update(bytes(keys)))
     }
 
-    fn put(&self, py: Python<'_>, key: Blob, value: Blob, times: ExpiryFields, keep_ttl: bool) -> PyResult<Operation> {
-        let expiry = expiry(py, times, keep_ttl)?;
-        Ok(self.write(move |txn| txn.put_expiring(key.0, value.0, expiry)).quick())
+    fn put(&self, py: Python<'_>, key: Blob, value: Blob, times: ExpiryFields) -> PyResult<Operation> {
+        let expiry = expiry(py, times)?;
+        Ok(Operation::new(self.0.put(key.0, value.0, expiry)).quick())
     }
 
     fn batch_put(&self, pairs: Vec<(Blob, Blob)>) -> Operation {
-        self.write(|txn| txn.batch_put(byte_pairs(pairs))).quick()
+        Operation::new(self.0.batch_put(byte_pairs(pairs))).quick()
     }
 
     fn insert(&self, key: Blob, value: Blob) -> Operation {
-        self.write(|txn| txn.insert(key.0, value.0)).quick()
+        Operation::new(self.0.insert(key.0, value.0)).quick()
     }
 
     fn delete(&self, key: Blob) -> Operation {
-        self.write(|txn| txn.delete(key.0)).quick()
+        Operation::new(self.0.delete(key.0)).quick()
     }
 
     fn delete_range(&self, start: Blob, end: Blob) -> Operation {
-        self.write(|txn| txn.delete_range(binding::range(start.0, end.0)))
+        Operation::new(self.0.delete_range(binding::range(start.0, end.0)))
     }
 
     fn lock_keys(&self, keys: Vec<Blob>) -> Operation {
-        self.write(|txn| txn.lock_keys(bytes(keys))).quick()
+        Operation::new(self.0.lock_keys(bytes(keys))).quick()
     }
 
     fn guard(&self, lease: &Lease) -> Operation {
         let (key, record) = (lease.0.key.clone(), lease.0.record.clone());
-        self.write(|txn| txn.guard(key, record)).quick()
+        Operation::new(self.0.guard(key, record)).quick()
     }
 
     fn savepoint(&self) -> Operation {
-        self.call(|txn| txn.savepoint()).quick()
+        Operation::new(self.0.savepoint()).quick()
     }
 
     fn rollback_to(&self, savepoint: u64) -> Operation {
-        self.write(move |txn| txn.rollback_to(savepoint)).quick()
+        Operation::new(self.0.rollback_to(savepoint)).quick()
     }
 
     fn commit(&self) -> Operation {
-        self.call(|txn| txn.commit())
+        Operation::new(self.0.commit())
     }
 
     fn rollback(&self) -> Operation {
-        self.call(|txn| txn.rollback())
+        Operation::new(self.0.rollback())
     }
 
     fn commit_attempt(&self) -> Operation {
-        self.call(|txn| txn.commit_attempt())
+        Operation::new(self.0.commit_attempt())
     }
 
     fn abort_attempt(&self) -> Operation {
-        self.call(|txn| txn.abort_attempt())
+        Operation::new(self.0.abort_attempt())
     }
 
     fn end_run(&self) -> Operation {
-        self.call(|txn| txn.end_run())
+        Operation::new(self.0.end_run())
     }
 
     fn fail_write(&self, message: String) {
@@ -314,18 +287,6 @@ impl Txn {
 
     fn report_idle(&self) {
         self.0.report_idle();
-    }
-
-    fn hold(&self, is_unfinished: bool) {
-        self.0.hold(is_unfinished);
-    }
-
-    fn resume(&self) {
-        self.0.resume();
-    }
-
-    fn has_unstarted(&self) -> bool {
-        self.0.has_unstarted()
     }
 
     fn scan(&self, start: Blob, end: Blob, limit: u64, reverse: bool, keys_only: bool) -> Scan {
@@ -388,8 +349,8 @@ pub struct Watch(pub binding::Watch);
 
 #[pymethods]
 impl Watch {
-    fn start(&self) -> u64 {
-        self.0.start()
+    fn start(&self) -> (Option<String>, u64) {
+        (binding::checkpoint_text(self.0.start()), self.0.start().ts.0)
     }
 
     fn next(&self, received: u64) -> Operation {
@@ -441,15 +402,8 @@ fn byte_pairs(pairs: Vec<(Blob, Blob)>) -> Vec<(Bytes, Bytes)> {
     pairs.into_iter().map(|(key, value)| (key.0, value.0)).collect()
 }
 
-fn expiry(py: Python<'_>, (ttl, expires_at, ttl_ms, expires_at_ms): ExpiryFields, keep_ttl: bool) -> PyResult<Expiry> {
-    let forms = [
-        ttl.map(time).transpose()?.map(Expiry::After),
-        expires_at.map(Expiry::At),
-        ttl_ms.map(Expiry::AfterMs),
-        expires_at_ms.map(Expiry::AtMs),
-        keep_ttl.then_some(Expiry::Kept),
-    ];
-    Expiry::one_of(forms).map_err(|failure| values::error(py, failure))
+fn expiry(py: Python<'_>, (kind, milliseconds): ExpiryFields) -> PyResult<Expiry> {
+    binding::expiry(kind, milliseconds).map_err(|failure| values::error(py, failure))
 }
 
 fn time(seconds: f64) -> PyResult<Duration> {

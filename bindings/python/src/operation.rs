@@ -21,24 +21,9 @@ const FORGOTTEN: &CStr = c"the call was dropped before it started and was not ex
 /// A call that has not started.
 #[pyclass(frozen, module = "ferrite_client._native")]
 pub struct Operation {
-    work: Mutex<Option<Work>>,
+    work: Mutex<Option<BoxFuture<'static, Outcome>>>,
     /// Whether it usually completes without waiting.
     is_quick: bool,
-}
-
-enum Work {
-    /// Creates the future when the call starts. A transaction orders its calls by that moment.
-    Deferred(Box<dyn FnOnce() -> BoxFuture<'static, Outcome> + Send>),
-    Created(BoxFuture<'static, Outcome>),
-}
-
-impl Work {
-    fn into_future(self) -> BoxFuture<'static, Outcome> {
-        match self {
-            Work::Deferred(create) => create(),
-            Work::Created(future) => future,
-        }
-    }
 }
 
 /// A call in flight.
@@ -47,12 +32,10 @@ pub struct Started(Call);
 
 impl Operation {
     pub fn new(work: impl Future<Output = Outcome> + Send + 'static) -> Operation {
-        Operation::of(Work::Created(work.boxed()))
-    }
-
-    /// Creates an operation that calls `create` when it starts.
-    pub fn deferred<F: Future<Output = Outcome> + Send + 'static>(create: impl FnOnce() -> F + Send + 'static) -> Operation {
-        Operation::of(Work::Deferred(Box::new(|| create().boxed())))
+        Operation {
+            work: Mutex::new(Some(work.boxed())),
+            is_quick: false,
+        }
     }
 
     /// Marks an operation that usually completes without waiting.
@@ -61,16 +44,8 @@ impl Operation {
         self
     }
 
-    fn of(work: Work) -> Operation {
-        Operation {
-            work: Mutex::new(Some(work)),
-            is_quick: false,
-        }
-    }
-
     fn take(&self) -> PyResult<BoxFuture<'static, Outcome>> {
         let work = self.work.lock().expect("the lock is not poisoned").take();
-        let work = work.map(Work::into_future);
         work.ok_or_else(|| PyRuntimeError::new_err("a call can be awaited or waited for only once"))
     }
 }
@@ -105,7 +80,7 @@ impl Operation {
             if let Some(outcome) = binding::poll_once(&mut work) {
                 return values::from_outcome(py, outcome);
             }
-            *self.work.lock().expect("the lock is not poisoned") = Some(Work::Created(work));
+            *self.work.lock().expect("the lock is not poisoned") = Some(work);
         }
         Ok(py.Ellipsis())
     }

@@ -1,6 +1,6 @@
 //! Conversions between Rust and Python values.
 
-use binding::{Applied, Bytes, Change, ChangeDetails, CommitOutcome, Entry, Failure, Outcome, Reply};
+use binding::{Applied, Bytes, Change, CommitOutcome, Entry, Failure, Outcome, Reply};
 use pyo3::prelude::*;
 use pyo3::pybacked::PyBackedBytes;
 use pyo3::sync::PyOnceLock;
@@ -27,17 +27,6 @@ impl<'py> FromPyObject<'_, 'py> for Blob {
     }
 }
 
-/// Belongs to the error of a rejected write, whose transaction can commit only after `acknowledge`.
-#[pyclass(frozen, module = "ferrite_client._native")]
-pub struct Receipt(binding::Receipt);
-
-#[pymethods]
-impl Receipt {
-    fn acknowledge(&self) {
-        self.0.acknowledge();
-    }
-}
-
 /// Converts an outcome to a return value or an exception.
 pub fn from_outcome(py: Python<'_>, outcome: Outcome) -> PyResult<Py<PyAny>> {
     match outcome {
@@ -51,14 +40,17 @@ pub fn error(py: Python<'_>, failure: Failure) -> PyErr {
     static MAKE: PyOnceLock<Py<PyAny>> = PyOnceLock::new();
     let make = MAKE.get_or_try_init(py, || py.import("ferrite_client.errors")?.getattr("_make").map(Bound::unbind));
     let key = failure.key.map(|key| PyBytes::new(py, &key));
-    let receipt = failure.receipt.map(Receipt);
+    let check = failure
+        .check
+        .as_ref()
+        .map(|check| (check.index, check.current.as_ref().map(|entry| from_entry(py, entry))));
     let arguments = (
         failure.class.name(),
         failure.message,
         failure.hint,
         failure.retryable,
         key,
-        receipt,
+        check,
         failure.token,
         failure.reason,
     );
@@ -77,13 +69,9 @@ fn from_reply(py: Python<'_>, reply: Reply) -> PyResult<Py<PyAny>> {
             let pairs: Vec<_> = pairs.collect();
             PyList::new(py, pairs)?.into_any().unbind()
         }
-        Reply::Entries(entries) => {
-            let entries: PyResult<Vec<_>> = entries
-                .iter()
-                .map(|exact| from_entry(py, &exact.entry, exact.expires_at_ms))
-                .collect();
-            PyList::new(py, entries?)?.into_any().unbind()
-        }
+        Reply::Entries(entries) => PyList::new(py, entries.iter().map(|entry| from_entry(py, entry)))?
+            .into_any()
+            .unbind(),
         Reply::Applied(applied) => from_applied(py, applied)?.into_any().unbind(),
         Reply::Settled(outcome) => {
             let fields = match outcome {
@@ -111,29 +99,24 @@ fn from_reply(py: Python<'_>, reply: Reply) -> PyResult<Py<PyAny>> {
         Reply::Txns(txns) => Bound::new(py, Txns(txns))?.into_any().unbind(),
         Reply::Txn(txn) => Bound::new(py, Txn(txn))?.into_any().unbind(),
         Reply::Watch(watch) => Bound::new(py, Watch(watch))?.into_any().unbind(),
-        Reply::Batch(delivered) => {
-            let batch = &delivered.batch;
-            let changes = batch.changes.iter().zip(&delivered.details);
-            let changes: PyResult<Vec<_>> = changes.map(|(change, details)| from_change(py, change, details)).collect();
-            let fields = (changes?, batch.checkpoint.0, batch.snapshot);
+        Reply::Batch(batch) => {
+            let changes: PyResult<Vec<_>> = batch.changes.iter().map(|change| from_change(py, change)).collect();
+            let fields = (
+                changes?,
+                binding::checkpoint_text(batch.checkpoint),
+                batch.checkpoint.ts.0,
+                batch.snapshot,
+            );
             fields.into_pyobject(py)?.into_any().unbind()
         }
     };
     Ok(value)
 }
 
-/// Creates a `ferrite_client.Entry`.
-fn from_entry<'py>(py: Python<'py>, entry: &Entry, expires_at_ms: Option<u64>) -> PyResult<Bound<'py, PyAny>> {
-    static CLASS: PyOnceLock<Py<PyAny>> = PyOnceLock::new();
-    let class = CLASS.get_or_try_init(py, || {
-        py.import("ferrite_client.batches")?.getattr("Entry").map(Bound::unbind)
-    })?;
+/// Returns a `ferrite_client.results.EntryFields`.
+fn from_entry<'py>(py: Python<'py>, entry: &Entry) -> (Bound<'py, PyBytes>, Bound<'py, PyBytes>, u64, Option<u64>) {
     let (key, value) = (PyBytes::new(py, &entry.key), PyBytes::new(py, &entry.value));
-    let created = class.bind(py).call1((key, value, entry.commit_ts.0, entry.expires_at))?;
-    if expires_at_ms.is_some() {
-        created.setattr("expires_at_ms", expires_at_ms)?;
-    }
-    Ok(created)
+    (key, value, entry.commit_ts.0, entry.expires_at_ms())
 }
 
 /// Returns the fields of `ferrite_client.Applied`.
@@ -141,28 +124,27 @@ fn from_applied(py: Python<'_>, applied: Applied) -> PyResult<Bound<'_, PyTuple>
     let fields = match applied {
         Applied::Committed { commit_ts, counters } => (true, Some(commit_ts.0), counters, None, None),
         Applied::CheckFailed { index, current } => {
-            let current = current
-                .map(|entry| from_entry(py, &entry, binding::rounded_expiry_ms(&entry)))
-                .transpose()?;
+            let current = current.map(|entry| from_entry(py, &entry));
             (false, None, Vec::new(), Some(index), current)
         }
     };
     fields.into_pyobject(py)
 }
 
-/// Returns the fields of `ferrite_client.Change`, and then its three attributes.
-fn from_change<'py>(py: Python<'py>, change: &Change, details: &ChangeDetails) -> PyResult<Bound<'py, PyTuple>> {
+/// Returns the fields of `ferrite_client.Change`, with the expiry in milliseconds.
+fn from_change<'py>(py: Python<'py>, change: &Change) -> PyResult<Bound<'py, PyTuple>> {
     let fields = (
         change.kind.name(),
         PyBytes::new(py, &change.key),
+        PyBytes::new(py, &change.end_key),
         PyBytes::new(py, &change.value),
         optional(py, change.old_value.clone()),
-        PyBytes::new(py, &change.end_key),
-        change.commit_ts.0,
+        change.value_ts.0,
         change.start_ts.0,
-        change.expires_at,
+        change.expires_at_ms(),
+        change.is_expiry,
     );
-    (fields, details.expires_at_ms, details.is_expiry, details.value_ts.0).into_pyobject(py)
+    fields.into_pyobject(py)
 }
 
 fn optional(py: Python<'_>, value: Option<Bytes>) -> Py<PyAny> {

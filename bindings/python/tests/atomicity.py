@@ -9,7 +9,7 @@ import warnings
 from collections.abc import Awaitable, Callable
 from typing import Any
 
-from ferrite_client import Call, FerriteError, TxnClient
+from ferrite_client import FerriteError, aio
 
 
 async def outcome_of(call: Awaitable[Any]) -> str:
@@ -22,7 +22,7 @@ async def outcome_of(call: Awaitable[Any]) -> str:
     return "ok"
 
 
-async def perform(idiom: str, pause: float, call: Call[Any]) -> str | asyncio.Future[Any]:
+async def perform(idiom: str, pause: float, call: Awaitable[Any]) -> str | asyncio.Future[Any]:
     """Returns the outcome, or the task of a `together` step."""
     if idiom == "timeout":
         return await outcome_of(asyncio.wait_for(call, pause))
@@ -41,7 +41,7 @@ async def perform(idiom: str, pause: float, call: Call[Any]) -> str | asyncio.Fu
     return await outcome_of(task)
 
 
-async def transact(txns: TxnClient, request: str) -> None:
+async def transact(txns: aio.Database[bytes], request: str) -> None:
     number, _, *parts = request.split()
     line = dict(part.split("=") for part in parts)
     txn = await txns.begin(
@@ -50,7 +50,7 @@ async def transact(txns: TxnClient, request: str) -> None:
         deadline=int(line["deadline"]) / 1000,
     )
     savepoint = 0
-    calls: dict[str, Callable[[bytes, bytes], Call[Any]]] = {
+    calls: dict[str, Callable[[bytes, bytes], Awaitable[Any]]] = {
         "put": txn.put,
         "insert": txn.insert,
         "lock": lambda key, _: txn.get_for_update(key),
@@ -60,9 +60,8 @@ async def transact(txns: TxnClient, request: str) -> None:
     outcomes: list[str | asyncio.Future[Any]] = []
     for step in line["steps"].split(","):
         idiom, operation, key, value, pause = step.split(":")
-        if operation != "commit":
-            # A call starts with its task, so the earlier tasks must run first. A commit lets them do so itself.
-            await asyncio.sleep(0)
+        # A call starts with its task, so the earlier tasks must run first.
+        await asyncio.sleep(0)
         if operation in calls:
             call = calls[operation](key.encode(), value.encode())
             outcomes.append(await perform(idiom, int(pause) / 1000, call))
@@ -86,7 +85,7 @@ def report(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
 
 async def main() -> None:
     asyncio.get_running_loop().set_exception_handler(report)
-    txns = await TxnClient.connect(sys.argv[1], keyspace="DEFAULT", deadline=60)
+    txns = await aio.open(sys.argv[1], keyspace="DEFAULT", deadline=60)
     tasks: set[asyncio.Task[None]] = set()
     while request := await asyncio.to_thread(sys.stdin.readline):
         task = asyncio.create_task(transact(txns, request))

@@ -156,6 +156,21 @@ class Tasks(Case):
         self.assertEqual(sum(await asyncio.gather(*map(book, range(12)))), 2)
         self.assertEqual(len(await self.names()), 2)
 
+    async def test_a_task_can_start_a_run_after_the_function_that_created_it(self) -> None:
+        has_ended = asyncio.Event()
+
+        async def later() -> None:
+            await has_ended.wait()
+            await self.db.run(lambda txn: txn.put(self.key("later"), ""))
+
+        async def start(_: Txn) -> list[asyncio.Task[None]]:
+            return [asyncio.create_task(later())]
+
+        tasks = await self.db.run(start)
+        has_ended.set()
+        await asyncio.gather(*tasks)
+        self.assertEqual(await self.names(), ["later"])
+
     async def test_a_cancelled_run_frees_its_locks(self) -> None:
         has_locked = asyncio.Event()
 
@@ -193,7 +208,7 @@ class Tasks(Case):
                 await txn.rollback()
         self.assertEqual((await self.db.holder(self.key()), await self.names()), (None, []))
         with self.assertRaises(ClosedError):
-            await derived.get("key")
+            await db.get("key")
 
 
 class BothApis(Case):
@@ -225,8 +240,7 @@ class BothApis(Case):
         with self.assertRaises(ConflictError) as released:
             await younger
         error = pickle.loads(pickle.dumps(released.exception))
-        self.assertIsInstance(error, AbortedError)
-        self.assertEqual((error.kind, error.reason, error.retryable), ("aborted", "conflict", True))
+        self.assertEqual((error.kind, error.reason, error.retryable), ("conflict", "conflict", True))
 
 
 unittest.main()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import http.client
 import itertools
 import os
+import pickle
 import signal
 import socket
 import subprocess
@@ -12,6 +13,7 @@ import sys
 import threading
 import traceback
 import unittest
+import weakref
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from datetime import date, timedelta
@@ -21,7 +23,7 @@ from unittest import mock
 
 import ferrite_client
 from ferrite_client import Check, ClosedError, ConfigurationError, Mutation, tuples
-from ferrite_client.calls import Call
+from ferrite_client.calls import Pages
 from ferrite_client.database import Change, Transaction, Watch
 
 ENDPOINT = sys.argv.pop(1)
@@ -66,7 +68,7 @@ class Calls(unittest.TestCase):
     def test_a_scan_continues_after_an_error(self) -> None:
         db.apply([], [Mutation.put(("resumed", number), "") for number in range(3)])
         scan = db.scan(("resumed",))
-        with mock.patch.object(Call, "wait", side_effect=TimeoutError):
+        with mock.patch.object(Pages, "page", side_effect=TimeoutError):
             self.assertRaises(TimeoutError, next, scan)
         self.assertEqual([key for key, _ in scan], [("resumed", number) for number in range(3)])
 
@@ -100,6 +102,37 @@ class Calls(unittest.TestCase):
             txn.put("invalid", "")
             raise KeyError
         self.assertIsNone(db.get("invalid"))
+
+    def test_a_caught_write_fails_the_commit_unless_a_savepoint_undoes_it(self) -> None:
+        def write(txn: Transaction[str], is_undone: bool) -> None:
+            txn.put("caught", "")
+            savepoint = txn.savepoint()
+            self.assertRaises(TypeError, txn.put, "caught/other", 1)
+            if is_undone:
+                txn.rollback_to(savepoint)
+
+        self.assertRaises(ferrite_client.AbortedError, db.run, lambda txn: write(txn, False))
+        self.assertIsNone(db.get("caught"))
+        db.run(lambda txn: write(txn, True))
+        self.assertEqual(db.get("caught"), "")
+
+    def test_a_run_does_not_commit_what_its_function_tried_to_end(self) -> None:
+        def write(txn: Transaction[str]) -> None:
+            txn.put("ended", "")
+            self.assertRaises(ConfigurationError, txn.rollback)
+
+        self.assertRaises(ConfigurationError, db.run, write)
+        self.assertIsNone(db.get("ended"))
+
+    def test_an_initial_value_can_be_updated(self) -> None:
+        db.put("initial", "old")
+        with db.watch(key="initial", snapshot=True) as watch:
+            (change,) = pickle.loads(pickle.dumps(changes(watch, 1)))
+        db.apply([Check.commit_ts("initial", change.commit_ts)], [Mutation.put("initial", "new")])
+        self.assertEqual(db.get("initial"), "new")
+
+    def test_the_garbage_collector_releases_no_lock(self) -> None:
+        self.assertIsNotNone(weakref.ref(db.lock("collected", ttl=600))())
 
     def test_ttls_are_exact(self) -> None:
         db.put("ttl/put", "", ttl=600.123)
@@ -148,7 +181,11 @@ class Calls(unittest.TestCase):
 
     def test_a_failed_check_returns_the_current_value(self) -> None:
         batch = [Check.absent(("name", "ada"))], [Mutation.put(("name", "ada"), "1"), Mutation.add("names", 1)]
-        first, second = db.apply(*batch), db.apply(*batch)
+        first, second = db.apply(*batch), db.try_apply(*batch)
+        with self.assertRaises(ferrite_client.CheckFailedError) as raised:
+            db.apply(*batch)
+        error = pickle.loads(pickle.dumps(raised.exception))
+        self.assertEqual((error.failed_check, error.current, error.reason), (0, second.current, "check_failed"))
         assert first and not second and second.current
         self.assertEqual((first.counters, second.current.value, second.current.commit_ts), ([1], "1", first.commit_ts))
 
@@ -175,7 +212,7 @@ class Calls(unittest.TestCase):
             applied = db.apply([], [Mutation.put(("flag", 2), b"\xff")])
             self.assertRaises(UnicodeDecodeError, changes, watch, 1)
             self.assertRaises(UnicodeDecodeError, next, watch)
-            self.assertLess(watch.checkpoint, applied.commit_ts or 0)
+            self.assertLess(watch.checkpoint_ts, applied.commit_ts or 0)
 
     def test_a_lost_lock_fails_its_guards_and_its_block(self) -> None:
         with self.assertRaisesRegex(ferrite_client.LeaseLostError, "its block"), db.lock(("lock", 1), ttl=600, value="me") as lock:

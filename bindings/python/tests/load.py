@@ -10,6 +10,7 @@ import json
 import sys
 import time
 from collections.abc import Awaitable, Callable
+from typing import Any
 
 import ferrite_client as ferrite
 
@@ -25,7 +26,7 @@ VALUE = b"v" * 100
 class Bench:
     """Calls as fast as they come, measured after a warm-up of half the time: under asyncio, or one after the other as a program without it makes them."""
 
-    def __init__(self, raw: ferrite.RawClient, txns: ferrite.TxnClient, prefix: bytes) -> None:
+    def __init__(self, raw: ferrite.RawClient, txns: Any, prefix: bytes) -> None:
         self.raw, self.txns, self.prefix = raw, txns, prefix
         self.latencies: list[float] = []
         self.failures = 0
@@ -95,8 +96,8 @@ class Bench:
             self.raw.put(key, VALUE).wait()
         else:
             with self.txns.begin() as txn:
-                txn.put(b"%s/t/0/%d/a" % (self.prefix, number % 100), VALUE).wait()
-                txn.put(b"%s/t/0/%d/b" % (self.prefix, number % 100), VALUE).wait()
+                txn.put(b"%s/t/0/%d/a" % (self.prefix, number % 100), VALUE)
+                txn.put(b"%s/t/0/%d/b" % (self.prefix, number % 100), VALUE)
 
     def tell(self, took: float, cpu: float) -> None:
         latencies = sorted(self.latencies)
@@ -121,7 +122,7 @@ class Wrong(Exception):
 class Soak:
     """Operations whose every answer is checked against what this worker did before."""
 
-    def __init__(self, raw: ferrite.RawClient, txns: ferrite.TxnClient, prefix: bytes, operations: int) -> None:
+    def __init__(self, raw: ferrite.RawClient, txns: Any, prefix: bytes, operations: int) -> None:
         self.raw, self.txns, self.prefix, self.operations = raw, txns, prefix, operations
         self.begun = self.undetermined = self.failed = 0
 
@@ -184,7 +185,7 @@ class Soak:
 async def main(endpoints: str, keyspace: str, mode: str, in_flight: int, amount: int, prefix: bytes) -> None:
     of = None if keyspace == "-" else keyspace
     raw = await ferrite.RawClient.connect(endpoints, keyspace=of, deadline=20.0)
-    txns = await ferrite.TxnClient.connect(endpoints, keyspace=of, deadline=20.0)
+    txns = await ferrite.aio.open(endpoints, keyspace=of, deadline=20.0)
     if mode == "soak":
         await Soak(raw, txns, prefix, amount).run(in_flight)
     else:
@@ -193,7 +194,7 @@ async def main(endpoints: str, keyspace: str, mode: str, in_flight: int, amount:
 
 def blocking(endpoints: str, mode: str, amount: int, prefix: bytes) -> None:
     raw = ferrite.RawClient.connect(endpoints).wait()
-    txns = ferrite.TxnClient.connect(endpoints).wait()
+    txns = ferrite.open(endpoints)
     Bench(raw, txns, prefix).run_blocking(mode, amount / 1000)
 
 

@@ -135,7 +135,7 @@ pub fn run(args: &Args) -> Result<bool> {
             if build(&mut report, profile, which.languages())? {
                 let has_go = which.languages.is_empty() && test_go(&mut report, profile);
                 test(&mut report, profile, which.languages(), has_go, case.as_deref());
-                examples_and_leaks(&mut report, profile, which.languages(), LEAKS_CALLS);
+                long_tests(&mut report, profile, which.languages(), has_go, case.as_deref(), LEAKS_CALLS);
             }
             for language in which.languages().iter().filter(|_| !no_types) {
                 types(&mut report, profile, *language);
@@ -144,7 +144,7 @@ pub fn run(args: &Args) -> Result<bool> {
         Verb::Go => {
             // The comparison of tuples uses the Python client.
             if build(&mut report, Profile::Dev, &[Language::Python])? && test_go(&mut report, Profile::Dev) {
-                report.stage("conformance of go", || conformance(Profile::Dev, &[], true, None));
+                report.stage("conformance of go", || conformance(Profile::Dev, &[], true, None, false));
                 report.stage("tuples of go", || tuples(Profile::Dev, &[], true));
             }
         }
@@ -227,7 +227,7 @@ pub fn short_test(report: &mut Report, scope: &Scope) {
         let has_go = test_go(report, Profile::Dev);
         test(report, Profile::Dev, &found, has_go, None);
         if !scope.is_ci {
-            examples_and_leaks(report, Profile::Dev, &found, LEAKS_CALLS / 10);
+            long_tests(report, Profile::Dev, &found, has_go, None, LEAKS_CALLS / 10);
         }
     }
 }
@@ -248,7 +248,9 @@ fn test_go(report: &mut Report, profile: Profile) -> bool {
 
 /// Runs the conformance suite, random transactions, the booking services and each language's own tests.
 fn test(report: &mut Report, profile: Profile, languages: &[Language], has_go: bool, case: Option<&str>) {
-    report.stage("conformance of the clients", || conformance(profile, languages, has_go, case));
+    report.stage("conformance of the clients", || {
+        conformance(profile, languages, has_go, case, false)
+    });
     report.stage("atomicity of the clients", || {
         atomicity(profile, languages, ATOMICITY_SEED, ATOMICITY_SECONDS)
     });
@@ -276,7 +278,11 @@ fn test(report: &mut Report, profile: Profile, languages: &[Language], has_go: b
     }
 }
 
-fn examples_and_leaks(report: &mut Report, profile: Profile, languages: &[Language], leaks_calls: u32) {
+/// Runs what CI leaves out.
+fn long_tests(report: &mut Report, profile: Profile, languages: &[Language], has_go: bool, case: Option<&str>, leaks_calls: u32) {
+    report.stage("conformance over a slow link", || {
+        conformance(profile, languages, has_go, case, true)
+    });
     report.stage("examples of the clients", || examples::run(profile, languages));
     if languages.contains(&Language::Java) {
         report.stage("leaks of java", || leaks(profile, leaks_calls));
@@ -345,7 +351,10 @@ fn tuples(profile: Profile, languages: &[Language], has_go: bool) -> Result<Outc
     others.retain(|language| matches!(language, Language::Java | Language::Node));
     let mut arguments = runners(profile, &others, "tuples");
     if languages.contains(&Language::Cpp) {
-        arguments.push(format!("--runner=cpp={} tuples", Language::Cpp.command(profile, "open")));
+        arguments.push(format!(
+            "--runner=cpp={} tuples",
+            Language::Cpp.command(profile, "conformance")
+        ));
     }
     let rust = workspace::binary(profile, "ferrite-conformance");
     arguments.push(format!("--runner=rust={} tuples", rust.display()));
@@ -384,25 +393,21 @@ pub fn runners(profile: Profile, languages: &[Language], program: &str) -> Vec<S
         .collect()
 }
 
-/// Returns the arguments that name the runners of `open`. That of C++ also covers the C functions below it.
-fn open_runners(profile: Profile, languages: &[Language]) -> Vec<String> {
-    let rust = workspace::binary(profile, "ferrite-conformance");
-    let mut arguments = vec![format!("--open-runner=rust-open={} open-runner", rust.display())];
-    for language in languages.iter().filter(|language| **language != Language::C) {
-        let program = language.command(profile, "open");
-        arguments.push(format!("--open-runner={}-open={program}", language.name()));
-        if *language == Language::Python {
-            arguments.push(format!("--blocking-runner=python-blocking={program} --blocking"));
-        }
-    }
-    arguments
-}
-
-fn conformance(profile: Profile, languages: &[Language], has_go: bool, case: Option<&str>) -> Result<Outcome> {
+fn conformance(
+    profile: Profile,
+    languages: &[Language],
+    has_go: bool,
+    case: Option<&str>,
+    has_slow_link: bool,
+) -> Result<Outcome> {
     let mut command = suite(profile, "run");
     command.args(runners(profile, languages, "conformance"));
     command.args(has_go.then(|| format!("--http-runner=go={}", go::runner(profile).display())));
-    command.args(open_runners(profile, languages));
+    if languages.contains(&Language::Python) {
+        let program = Language::Python.command(profile, "conformance");
+        command.arg(format!("--blocking-runner=python-blocking={program} --blocking"));
+    }
+    command.args(has_slow_link.then_some("--slow-link"));
     if let Some(case) = case {
         command.args(["--only", case]);
     }

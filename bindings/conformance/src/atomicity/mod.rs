@@ -31,7 +31,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use base::{MonoTime, Ts};
-use client::{Api, ClientOptions, KeyRange, Keyspace, TxnClient, WatchOptions};
+use client::{Api, ClientOptions, Database, KeyRange, Keyspace, WatchOptions};
 use futures::TryStreamExt;
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
@@ -103,13 +103,13 @@ pub fn run(setup: &Setup) -> Result<bool> {
     Ok(has_passed)
 }
 
-async fn connect(endpoint: &str) -> Result<TxnClient> {
+async fn connect(endpoint: &str) -> Result<Database> {
     let options = ClientOptions {
         api: Api::V2(Keyspace::Name("DEFAULT".into())),
         deadline: TIMEOUT,
         ..Default::default()
     };
-    Ok(TxnClient::connect(&[endpoint], options).await?)
+    Ok(client::open_with(endpoint, options).await?)
 }
 
 /// Returns the transactions of each runner.
@@ -146,19 +146,20 @@ fn run_rounds(setup: &Setup, cluster: &mut Cluster) -> Result<Vec<Vec<Finished>>
 }
 
 /// Returns the committed writes since `start`, by the name of their transaction.
-async fn history(client: &TxnClient, start: Ts) -> Result<BTreeMap<String, Writes>> {
+async fn history(client: &Database, start: Ts) -> Result<BTreeMap<String, Writes>> {
     client
+        .txn_client()
         .resolve_locks(KeyRange::prefix(PREFIX), client.timestamp().await?)
         .await?;
     let end = client.timestamp().await?;
     let options = WatchOptions {
-        after: Some(start),
+        after: Some(start.into()),
         progress_interval: Duration::ZERO,
         ..Default::default()
     };
     let mut watch = client.watch(KeyRange::prefix(PREFIX), options).await?;
     let mut commits = BTreeMap::new();
-    while watch.checkpoint() < end {
+    while watch.checkpoint().ts < end {
         for change in watch.try_next().await?.context("the watch ended")?.changes {
             let (key, value) = (String::from_utf8(change.key.into())?, String::from_utf8(change.value.into())?);
             let name = value.rsplit_once('.').context("a value names its transaction")?.0;

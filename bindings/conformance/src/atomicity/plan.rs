@@ -138,21 +138,20 @@ impl Plan {
         if verdict == Verdict::Failed {
             ensure!(committed.is_empty(), "the commit failed, but wrote {committed:?}");
         } else if verdict == Verdict::Committed || !committed.is_empty() {
-            let expected = self.expected(&outcomes);
+            let expected = self.expected();
             ensure!(*committed == expected, "committed {committed:?}, expected {expected:?}");
         }
         Ok(verdict)
     }
 
-    /// Applies the writes in the order of their starts. Only a rejection that the program saw, or an undo, may omit one.
-    fn expected(&self, outcomes: &[&str]) -> Writes {
+    /// Applies the writes in the order of their starts. Only an undo may omit one.
+    fn expected(&self) -> Writes {
         let (mut writes, mut saved) = (Writes::new(), Writes::new());
-        for (at, (step, outcome)) in self.steps.iter().zip(outcomes).enumerate() {
-            match (step.operation, *outcome) {
-                (_, "exists" | "locked") => {}
-                ("put" | "insert", _) => drop(writes.insert(step.key.clone(), self.value(at))),
-                ("savepoint", _) => saved.clone_from(&writes),
-                ("undo", _) => writes.clone_from(&saved),
+        for (at, step) in self.steps.iter().enumerate() {
+            match step.operation {
+                "put" | "insert" => drop(writes.insert(step.key.clone(), self.value(at))),
+                "savepoint" => saved.clone_from(&writes),
+                "undo" => writes.clone_from(&saved),
                 _ => {}
             }
         }
@@ -169,7 +168,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_seen_rejection_excuses_a_missing_write() {
+    fn no_outcome_excuses_a_missing_write() {
         let put = |key: &str| Step {
             key: key.into(),
             ..Step::control("wait", "put")
@@ -182,8 +181,13 @@ mod tests {
             steps: vec![put("a"), put("b"), Step::control("wait", "commit")],
         };
         let half = Writes::from([("a".into(), "t.0".into())]);
-        assert_eq!(plan.check("ok,locked,ok", &half).ok(), Some(Verdict::Committed));
-        for outcomes in ["ok,-,ok", "ok,deadline,ok", "ok,ok,undetermined", "ok,locked,aborted"] {
+        for outcomes in [
+            "ok,locked,ok",
+            "ok,-,ok",
+            "ok,deadline,ok",
+            "ok,ok,undetermined",
+            "ok,locked,aborted",
+        ] {
             assert!(plan.check(outcomes, &half).is_err(), "{outcomes}");
         }
         assert!(plan.check("ok,ok,ok", &Writes::new()).is_err());

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use anyhow::{Result, bail};
-use client::{Error, LockWait, TxnClient, TxnOptions};
+use client::{Database, Error, LockWait, TxnOptions};
 use futures::{FutureExt, TryFutureExt};
 use tokio::runtime::Runtime;
 
@@ -23,8 +23,8 @@ pub fn run(runtime: &Runtime, endpoint: &str) -> Result<()> {
     Ok(())
 }
 
-async fn transact(client: &TxnClient, line: &Line) -> Result<Vec<&'static str>> {
-    let mut txn = client.begin(TxnOptions {
+async fn transact(client: &Database, line: &Line) -> Result<Vec<&'static str>> {
+    let mut txn = client.begin_with(TxnOptions {
         pessimistic: line.number("pessimistic")? == 1,
         lock_wait: LockWait::For(Duration::from_millis(line.number("lock_wait")?)),
         deadline: Some(Duration::from_millis(line.number("deadline")?)),

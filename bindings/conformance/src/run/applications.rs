@@ -7,8 +7,8 @@ use super::{Participant, bytes};
 use crate::case::Step;
 use crate::protocol::{Line, hex, list};
 
-/// How far an expiry may be from the one that the suite computes, in seconds. It allows for a busy machine.
-const EXPIRY_ERROR_MAX: u64 = 120;
+/// How far an expiry may be from the one that the suite computes, in milliseconds. It allows for a busy machine.
+const EXPIRY_ERROR_MAX: u64 = 120_000;
 
 /// Adds the step's arguments to its request.
 pub(super) fn with_arguments(mut line: Line, participant: &Participant, step: &Step) -> Result<Line> {
@@ -34,7 +34,6 @@ pub(super) fn with_arguments(mut line: Line, participant: &Participant, step: &S
         ("expires_at", step.expires_at.map(|time| time.to_string())),
         ("conflicts", step.conflicts.map(|count| count.to_string())),
         ("then", step.then.clone()),
-        ("exact", step.exact.map(|exact| exact.to_string())),
         ("lease", step.lease.clone()),
         ("token", token),
     ];
@@ -67,7 +66,7 @@ pub(super) fn save_outcome(participant: &mut Participant, step: &Step, answer: &
     Ok(())
 }
 
-/// Checks a successful response's failed check, counters and entries.
+/// Checks a response's failed check, counters and entries.
 pub(super) fn check(participant: &Participant, step: &Step, answer: &Line) -> Result<()> {
     let failed = step.fails_check.map(|index| index.to_string()).unwrap_or_default();
     ensure!(answer.text("failed") == failed, "expected failed={failed}: {answer}");
@@ -106,9 +105,10 @@ fn is_entry(participant: &Participant, entry: &str, description: &str) -> Result
     };
     let is_expiry = match options.number("ttl_ms")? {
         0 => expires_at == options.number("expires_at")?,
-        ttl_ms => expires_at.abs_diff(WallTime::now().seconds() + ttl_ms / 1000) <= EXPIRY_ERROR_MAX,
+        ttl_ms => expires_at.abs_diff(WallTime::now().seconds() * 1000 + ttl_ms) <= EXPIRY_ERROR_MAX,
     };
-    Ok(key == hex(&participant.key(expected_key)?) && value == hex(&bytes(expected_value)?) && is_commit_ts && is_expiry)
+    let is_key = key.is_empty() || key == hex(&participant.key(expected_key)?);
+    Ok(is_key && value == hex(&bytes(expected_value)?) && is_commit_ts && is_expiry)
 }
 
 fn check_text(participant: &Participant, description: &str) -> Result<String> {
@@ -133,8 +133,7 @@ fn mutation_text(participant: &Participant, description: &str) -> Result<String>
         options.number("ttl_ms")?,
         options.number("expires_at")?,
     );
-    let exact = options.number("exact")?;
-    Ok(format!("{kind}:{key}:{value}:{operand}:{ttl_ms}:{expires_at}:{exact}"))
+    Ok(format!("{kind}:{key}:{value}:{operand}:{ttl_ms}:{expires_at}"))
 }
 
 /// Splits `key[=value] [name=value ...]` into the key, its value and the options.

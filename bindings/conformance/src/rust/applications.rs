@@ -1,81 +1,14 @@
 //! The Rust runner's runs, batches, outcomes and entries.
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use anyhow::{Result, bail};
 use base::Ts;
 use base::apply::decode_counter;
-use bytes::Bytes;
-use client::{
-    Applied, Check, Entry, Error, ExactEntry, LeaseOptions, Mutation, Outcome, RunOptions, Snapshot, Transaction, TxnClient,
-};
-use futures::TryStreamExt;
+use client::{Applied, Check, Entry, Error, Expiry, LeaseOptions, Mutation, Outcome, RunOptions};
 
-use super::{Failure, named, number, range, scan_options, span, wrong};
+use super::{named, number, span};
 use crate::protocol::{Line, hex, list, unhex};
-
-/// The function of `txns.run`.
-struct Increment {
-    client: TxnClient,
-    key: Bytes,
-    conflicts: u64,
-    then_fails: bool,
-    calls: AtomicU64,
-}
-
-/// Why the function has failed.
-enum Stop {
-    Client(Error),
-    Requested,
-}
-
-impl From<Error> for Stop {
-    fn from(error: Error) -> Stop {
-        Stop::Client(error)
-    }
-}
-
-impl Increment {
-    async fn attempt(&self, txn: &mut Transaction) -> Result<String, Stop> {
-        let calls = self.calls.fetch_add(1, Ordering::Relaxed) + 1;
-        let found = txn.get_for_update(self.key.clone()).await?.unwrap_or_default();
-        let value = (String::from_utf8_lossy(&found).parse::<i64>().unwrap_or(0) + 1).to_string();
-        if calls <= self.conflicts {
-            let mutations = vec![Mutation::add(self.key.clone(), 100)];
-            let _committed = self.client.apply(Vec::new(), mutations).await?;
-        }
-        txn.put(self.key.clone(), value.clone()).await?;
-        if self.then_fails { Err(Stop::Requested) } else { Ok(value) }
-    }
-}
-
-pub(super) async fn run(client: TxnClient, line: &Line) -> Result<Line, Failure> {
-    if line.text("then") == "commit" {
-        // That would not compile in Rust, so report a configuration error in its place.
-        return Err(Failure::Client(Error::BadAddress {
-            address: "commit".into(),
-        }));
-    }
-    let increment = Arc::new(Increment {
-        client: client.clone(),
-        key: line.bytes("key")?.into(),
-        conflicts: line.number("conflicts")?,
-        then_fails: line.text("then") == "fail",
-        calls: AtomicU64::new(0),
-    });
-    let (options, function) = (run_options(line)?, increment.clone());
-    let ended = client
-        .run_with(options, async move |txn: &mut Transaction| function.attempt(txn).await)
-        .await;
-    let answer = number(line, increment.calls.load(Ordering::Relaxed));
-    match ended {
-        Ok((value, _)) => Ok(answer.with("value", hex(value.as_bytes()))),
-        Err(Stop::Requested) => Ok(answer),
-        Err(Stop::Client(error)) => Err(error.into()),
-    }
-}
 
 pub(super) fn batch(guard: Option<Check>, line: &Line) -> Result<(Vec<Check>, Vec<Mutation>)> {
     let checks = list(line.text("checks"))
@@ -103,44 +36,20 @@ pub(super) fn outcome(line: &Line, outcome: Outcome) -> Line {
     }
 }
 
-pub(super) async fn put(txn: &mut Transaction, line: &Line) -> Result<(), Failure> {
-    let (key, value) = (line.bytes("key")?, line.bytes("value")?);
-    let times = (line.number("ttl_ms")?, line.number("expires_at")?);
-    match times {
-        (0, 0) => txn.put(key, value).await?,
-        (0, time_ms) if line.flag("exact") => txn.put_until_ms(key, value, time_ms).await?,
-        (ttl_ms, _) if line.flag("exact") => txn.put_with_ttl_ms(key, value, ttl_ms).await?,
-        (0, expires_at) => txn.put_until(key, value, expires_at).await?,
-        (ttl_ms, _) => txn.put_with_ttl(key, value, Duration::from_millis(ttl_ms)).await?,
-    }
-    Ok(())
-}
-
-pub(super) async fn read_entries(snapshot: &Snapshot, verb: &str, line: &Line) -> Result<Line, Failure> {
-    let found: Vec<Entry> = match verb {
-        "get_entry" => Vec::from_iter(snapshot.get_entry(line.bytes("key")?).await?),
-        "batch_get_entries" => snapshot.batch_get_entries(line.keys("keys")?).await?,
-        "scan_entries" => {
-            snapshot
-                .scan_entries(range(line)?, scan_options(line)?)
-                .try_collect::<Vec<_>>()
-                .await?
-        }
-        _ => return Err(wrong(line)),
-    };
-    Ok(entries(line, found))
-}
-
 pub(super) fn entries(line: &Line, entries: impl IntoIterator<Item = Entry>) -> Line {
     let text = |entry: Entry| {
-        let expires_at = entry.expires_at.unwrap_or(0);
+        let expires_at = entry.expires_at_ms().unwrap_or(0);
         format!("{}:{}:{}:{expires_at}", hex(&entry.key), hex(&entry.value), entry.commit_ts.0)
     };
     Line::new(line.id, "ok").with("entries", Vec::from_iter(entries.into_iter().map(text)).join(","))
 }
 
-pub(super) fn expiry(line: &Line, entry: Option<ExactEntry>) -> Line {
-    number(line, entry.and_then(|entry| entry.expires_at_ms).unwrap_or(0))
+pub(super) fn expiry(ttl_ms: u64, expires_at: u64) -> Expiry {
+    match (ttl_ms, expires_at) {
+        (0, 0) => Expiry::Never,
+        (0, time_ms) => Expiry::At(UNIX_EPOCH + Duration::from_millis(time_ms)),
+        (ttl_ms, _) => Expiry::After(Duration::from_millis(ttl_ms)),
+    }
 }
 
 pub(super) fn lease_options(line: &Line) -> Result<LeaseOptions> {
@@ -154,10 +63,15 @@ pub(super) fn lease_options(line: &Line) -> Result<LeaseOptions> {
         .value(line.bytes("value")?))
 }
 
-pub(super) fn with_token(line: Line, error: &Error) -> Line {
-    match error.token() {
-        Some(token) => line.with("token", token.to_string()),
-        None => line,
+pub(super) fn with_details(line: Line, error: &Error) -> Line {
+    match (error, error.token()) {
+        (Error::CheckFailed { index, current }, _) => {
+            let entries = entries(&line, current.clone());
+            line.with("failed", index.to_string())
+                .with("entries", entries.text("entries"))
+        }
+        (_, Some(token)) => line.with("token", token.to_string()),
+        (_, None) => line,
     }
 }
 
@@ -174,7 +88,7 @@ fn check(text: &str) -> Result<Check> {
 }
 
 fn mutation(text: &str) -> Result<Mutation> {
-    let [kind, key, value, operand, ttl_ms, expires_at, exact] = Vec::from_iter(text.split(':'))[..] else {
+    let [kind, key, value, operand, ttl_ms, expires_at] = Vec::from_iter(text.split(':'))[..] else {
         bail!("`{text}` is not a mutation");
     };
     let (key, operand) = (unhex(key)?, operand.parse::<i64>()?);
@@ -187,13 +101,7 @@ fn mutation(text: &str) -> Result<Mutation> {
         "max" => Mutation::max(key, operand),
         _ => bail!("`{text}` is not a mutation"),
     };
-    Ok(match (ttl_ms.parse::<u64>()?, expires_at.parse::<u64>()?) {
-        (0, 0) => mutation,
-        (0, time_ms) if exact == "1" => mutation.until_ms(time_ms),
-        (ttl_ms, _) if exact == "1" => mutation.with_ttl_ms(ttl_ms),
-        (0, expires_at) => mutation.until(expires_at),
-        (ttl_ms, _) => mutation.with_ttl(Duration::from_millis(ttl_ms)),
-    })
+    Ok(mutation.with_ttl(expiry(ttl_ms.parse()?, expires_at.parse()?)))
 }
 
 pub(super) fn run_options(line: &Line) -> Result<RunOptions> {

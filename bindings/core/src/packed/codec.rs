@@ -5,14 +5,15 @@
 //!
 //! A frame starts with the `length: u32` of the rest, `id: u64` and `status: u8`. Status 0 is followed by `kind: u8` and the
 //! fields that [`Writer::reply`] lists. Any other status is a failure class, and is followed by `message: text, hint: text,
-//! retryable: u8, key: optional bytes, receipt: u64` (0 for none), `token: optional text` and `reason: optional text`.
+//! retryable: u8, key: optional bytes, token: optional text` and `reason: optional text`. A failed check adds what
+//! [`Writer::failed_check`] lists.
 
 use std::time::Duration;
 
 use bytes::Bytes;
-use client::{Applied, ChangeKind, Check, Entry, KeyRange, Mutation, Pair};
+use client::{Applied, ChangeBatch, ChangeKind, Check, Checkpoint, Entry, KeyRange, Mutation, Pair};
 
-use crate::{Changes, CommitOutcome, Expiry, Failure, Lease, Receipt, Reply, ScanRequest};
+use crate::{CommitOutcome, Expiry, Failure, Lease, Reply, ScanRequest};
 
 /// Reads arguments.
 pub(crate) struct Reader<'a>(&'a [u8]);
@@ -86,18 +87,9 @@ impl<'a> Reader<'a> {
         self.u64().map(Duration::from_millis)
     }
 
-    /// Reads `kind: u8` (0 never, 1 a TTL in milliseconds, 2 Unix seconds, 3 an exact TTL, 4 Unix milliseconds, 5 kept) and
-    /// `number: u64`.
+    /// Reads `kind: u8, milliseconds: u64`; see [`crate::expiry`].
     pub fn expiry(&mut self) -> Result<Expiry, Failure> {
-        match (self.u8()?, self.u64()?) {
-            (0, _) => Ok(Expiry::Never),
-            (1, ttl_ms) => Ok(Expiry::After(Duration::from_millis(ttl_ms))),
-            (2, expires_at) => Ok(Expiry::At(expires_at)),
-            (3, ttl_ms) => Ok(Expiry::AfterMs(ttl_ms)),
-            (4, expires_at_ms) => Ok(Expiry::AtMs(expires_at_ms)),
-            (5, _) => Ok(Expiry::Kept),
-            _ => Err(malformed()),
-        }
+        crate::expiry(self.u8()?.into(), self.u64()?)
     }
 
     /// Reads a list of `kind: u8, key, value, commit_ts: u64`; see [`crate::check`].
@@ -199,16 +191,27 @@ impl<'a> Writer<'a> {
         }
     }
 
-    /// Writes a list of `key, value, commit_ts: u64, expires_at: u64, expires_at_ms: u64` (0 for none).
-    fn entries<'e>(&mut self, entries: impl ExactSizeIterator<Item = (&'e Entry, Option<u64>)>) {
+    /// Writes a list of `key, value, commit_ts: u64, expires_at_ms: u64` (0 for none).
+    fn entries(&mut self, entries: &[Entry]) {
         self.count(entries.len());
-        for (entry, expires_at_ms) in entries {
+        for entry in entries {
             self.bytes(&entry.key);
             self.bytes(&entry.value);
             self.u64(entry.commit_ts.0);
-            self.u64(entry.expires_at.unwrap_or(0));
-            self.u64(expires_at_ms.unwrap_or(0));
+            self.u64(entry.expires_at_ms().unwrap_or(0));
         }
+    }
+
+    /// Writes `text: optional, ts: u64`.
+    fn checkpoint(&mut self, checkpoint: Checkpoint) {
+        self.optional_bytes(crate::checkpoint_text(checkpoint).as_deref().map(str::as_bytes));
+        self.u64(checkpoint.ts.0);
+    }
+
+    /// Writes `index: u32` and at most one of `entries`.
+    fn failed_check(&mut self, index: usize, current: &Option<Entry>) {
+        self.count(index);
+        self.entries(current.as_slice());
     }
 
     /// Writes a reply of kind 7: `handle: u64`.
@@ -218,12 +221,12 @@ impl<'a> Writer<'a> {
         self.u64(handle);
     }
 
-    /// Writes a reply of kind 8: `handle: u64, checkpoint: u64`.
-    pub fn watch(&mut self, checkpoint: u64, handle: u64) {
+    /// Writes a reply of kind 8: `handle: u64, checkpoint`.
+    pub fn watch(&mut self, checkpoint: Checkpoint, handle: u64) {
         self.u8(0);
         self.u8(8);
         self.u64(handle);
-        self.u64(checkpoint);
+        self.checkpoint(checkpoint);
     }
 
     /// Writes a reply of kind 14: `handle: u64, token: u64, key, record`.
@@ -287,7 +290,7 @@ impl<'a> Writer<'a> {
             Reply::Batch(batch) => self.batch(&batch),
             Reply::Entries(entries) => {
                 self.u8(10);
-                self.entries(entries.iter().map(|exact| (&exact.entry, exact.expires_at_ms)));
+                self.entries(&entries);
             }
             Reply::Applied(applied) => self.applied(&applied),
             Reply::Settled(outcome) => self.settled(outcome),
@@ -301,15 +304,15 @@ impl<'a> Writer<'a> {
         }
     }
 
-    /// Writes `checkpoint: u64, snapshot: u8` and a list of changes. Each is `kind: u8` (0 put, 1 delete, 2 range deletion, 3
-    /// ingestion), `key, end_key, value, old_value: optional, commit_ts: u64, start_ts: u64, expires_at: u64` (0 for none),
-    /// `expires_at_ms: u64, is_expiry: u8, value_ts: u64`.
-    fn batch(&mut self, Changes { batch, details }: &Changes) {
+    /// Writes `checkpoint, snapshot: u8` and a list of changes. Each is `kind: u8` (0 put, 1 delete, 2 range deletion, 3
+    /// ingestion), `key, end_key, value, old_value: optional, value_ts: u64, start_ts: u64, expires_at_ms: u64` (0 for none)
+    /// and `is_expiry: u8`.
+    fn batch(&mut self, batch: &ChangeBatch) {
         self.u8(9);
-        self.u64(batch.checkpoint.0);
+        self.checkpoint(batch.checkpoint);
         self.u8(u8::from(batch.snapshot));
         self.count(batch.changes.len());
-        for (change, details) in batch.changes.iter().zip(details) {
+        for change in &batch.changes {
             self.u8(match change.kind {
                 ChangeKind::Put => 0,
                 ChangeKind::Delete => 1,
@@ -320,17 +323,14 @@ impl<'a> Writer<'a> {
             self.bytes(&change.end_key);
             self.bytes(&change.value);
             self.optional_bytes(change.old_value.as_deref());
-            self.u64(change.commit_ts.0);
+            self.u64(change.value_ts.0);
             self.u64(change.start_ts.0);
-            self.u64(change.expires_at.unwrap_or(0));
-            self.u64(details.expires_at_ms.unwrap_or(0));
-            self.u8(u8::from(details.is_expiry));
-            self.u64(details.value_ts.0);
+            self.u64(change.expires_at_ms().unwrap_or(0));
+            self.u8(u8::from(change.is_expiry));
         }
     }
 
-    /// Writes `is_committed: u8`. Then follow `commit_ts: u64` and a list of counters as `i64`, or else the failed check's
-    /// `index: u32` and at most one of `entries`.
+    /// Writes `is_committed: u8`. Then follow `commit_ts: u64` and a list of counters as `i64`, or else the failed check.
     fn applied(&mut self, applied: &Applied) {
         self.u8(11);
         match applied {
@@ -342,8 +342,7 @@ impl<'a> Writer<'a> {
             }
             Applied::CheckFailed { index, current } => {
                 self.u8(0);
-                self.count(*index);
-                self.entries(current.iter().map(|entry| (entry, crate::rounded_expiry_ms(entry))));
+                self.failed_check(*index, current);
             }
         }
     }
@@ -371,8 +370,10 @@ impl<'a> Writer<'a> {
         self.bytes(failure.hint.as_bytes());
         self.u8(u8::from(failure.retryable));
         self.optional_bytes(failure.key.as_deref());
-        self.u64(failure.receipt.as_ref().map_or(0, Receipt::number));
         self.optional_bytes(failure.token.as_deref().map(str::as_bytes));
         self.optional_bytes(failure.reason.map(str::as_bytes));
+        if let Some(check) = &failure.check {
+            self.failed_check(check.index, &check.current);
+        }
     }
 }

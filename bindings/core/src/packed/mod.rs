@@ -82,7 +82,7 @@ impl Hub {
     pub fn submit(&'static self, handle: u64, operation: u8, id: u64, arguments: &[u8]) -> Option<Vec<u8>> {
         let found = self.find(handle);
         // An operation on a freed handle fails immediately.
-        let is_connect = matches!(operation, op::RAW_CONNECT | op::TXNS_CONNECT | op::OPEN);
+        let is_connect = matches!(operation, op::RAW_CONNECT | op::OPEN);
         let is_quick = found.as_ref().map_or(!is_connect, |handle| is_quick(handle, operation));
         let mut work = self.work(found, operation, arguments);
         if is_quick && let Some(outcome) = crate::poll_once(&mut work) {
@@ -153,8 +153,6 @@ impl Hub {
             }
         };
         crate::call::in_runtime(|| drop(work));
-        // The caller receives the failure directly.
-        let outcome = outcome.inspect_err(Failure::acknowledge);
         let mut frames = Vec::new();
         self.write(&mut frames, 0, outcome);
         frames
@@ -172,9 +170,7 @@ impl Hub {
     /// Frees a handle. An unfinished transaction is rolled back.
     pub fn free(&self, handle: u64) {
         let freed = self.handles.write().expect("the lock is not poisoned").remove(&handle);
-        if let Some(Handle::Txn(txn)) = freed {
-            txn.resume();
-        }
+        drop(freed);
     }
 
     /// Cancels all calls and frees all handles, for a program that ends while its process continues.
@@ -311,7 +307,6 @@ impl Hub {
         let work = match (operation, handle) {
             (op::OPEN, _) => Txns::open(read.text()?, read.text()?).boxed(),
             (op::RAW_CONNECT, _) => Raw::connect(read.text()?, read.text()?).boxed(),
-            (op::TXNS_CONNECT, _) => Txns::connect(read.text()?, read.text()?).boxed(),
             (op::WITH_DEADLINE, Some(Handle::Raw(raw))) => {
                 let raw = raw.with_deadline(read.time()?);
                 async move { Ok(Reply::Raw(raw)) }.boxed()
@@ -329,7 +324,6 @@ impl Hub {
             (op::GET, Some(Handle::Snap(snap))) => snap.get(read.bytes()?).boxed(),
             (op::GET, Some(Handle::Txn(txn))) => txn.get(read.bytes()?).boxed(),
             (op::PUT, Some(Handle::Raw(raw))) => raw.put(read.bytes()?, read.bytes()?, read.optional_time()?).boxed(),
-            (op::PUT, Some(Handle::Txn(txn))) => txn.put(read.bytes()?, read.bytes()?).boxed(),
             (op::DELETE, Some(Handle::Raw(raw))) => raw.delete(read.bytes()?).boxed(),
             (op::DELETE, Some(Handle::Txns(txns))) => txns.delete(read.bytes()?).boxed(),
             (op::DELETE, Some(Handle::Txn(txn))) => txn.delete(read.bytes()?).boxed(),
@@ -365,8 +359,6 @@ impl Hub {
                 self.keep_numbered(Handle::Snap(txns.stale_snapshot(read.range()?)))
             }
             (op::STALE_TIME, Some(Handle::Snap(snap))) => snap.stale_time().boxed(),
-            (op::GC, Some(Handle::Txns(txns))) => txns.gc(read.u64()?).boxed(),
-            (op::RESOLVE_LOCKS, Some(Handle::Txns(txns))) => txns.resolve_locks(read.range()?, read.u64()?).boxed(),
             (op::START_TS, Some(Handle::Txn(txn))) => txn.start_ts().boxed(),
             (op::GET_FOR_UPDATE, Some(Handle::Txn(txn))) => txn.get_for_update(read.bytes()?).boxed(),
             (op::BATCH_GET_FOR_UPDATE, Some(Handle::Txn(txn))) => txn.batch_get_for_update(read.keys()?).boxed(),
@@ -376,15 +368,16 @@ impl Hub {
             (op::ROLLBACK_TO, Some(Handle::Txn(txn))) => txn.rollback_to(read.u64()?).boxed(),
             (op::COMMIT, Some(Handle::Txn(txn))) => txn.commit().boxed(),
             (op::ROLLBACK, Some(Handle::Txn(txn))) => txn.rollback().boxed(),
-            (op::RUN, Some(Handle::Txns(txns))) => txns.run(read.text()?).boxed(),
+            (op::RUN, Some(Handle::Txns(txns))) => txns.run(read.text()?, read.u8()? != 0).boxed(),
             (op::COMMIT_ATTEMPT, Some(Handle::Txn(txn))) => txn.commit_attempt().boxed(),
             (op::ABORT_ATTEMPT, Some(Handle::Txn(txn))) => txn.abort_attempt().boxed(),
             (op::OUTCOME, Some(Handle::Txns(txns))) => txns.outcome(read.text()?).boxed(),
             (op::APPLY, Some(Handle::Txns(txns))) => txns.apply(read.checks()?, read.mutations()?).boxed(),
-            (op::PUT_EXPIRING, Some(Handle::Txns(txns))) => {
-                txns.put_expiring(read.bytes()?, read.bytes()?, read.expiry()?).boxed()
-            }
-            (op::PUT_EXPIRING, Some(Handle::Txn(txn))) => txn.put_expiring(read.bytes()?, read.bytes()?, read.expiry()?).boxed(),
+            (op::TRY_APPLY, Some(Handle::Txns(txns))) => txns.try_apply(read.checks()?, read.mutations()?).boxed(),
+            (op::BATCH_GET_ENTRIES, Some(Handle::Txns(txns))) => txns.batch_get_entries(read.keys()?).boxed(),
+            (op::SCAN_ENTRIES, Some(Handle::Txns(txns))) => self.keep_scan(txns.scan_entries(read.request()?)),
+            (op::PUT_EXPIRING, Some(Handle::Txns(txns))) => txns.put(read.bytes()?, read.bytes()?, read.expiry()?).boxed(),
+            (op::PUT_EXPIRING, Some(Handle::Txn(txn))) => txn.put(read.bytes()?, read.bytes()?, read.expiry()?).boxed(),
             (op::GET_ENTRY, Some(Handle::Txns(txns))) => txns.get_entry(read.bytes()?).boxed(),
             (op::GET_ENTRY, Some(Handle::Snap(snap))) => snap.get_entry(read.bytes()?).boxed(),
             (op::GET_ENTRY, Some(Handle::Txn(txn))) => txn.get_entry(read.bytes()?).boxed(),
@@ -400,15 +393,8 @@ impl Hub {
             (op::METRICS, Some(Handle::Txns(txns))) => text(txns.metrics()?),
             (op::CLOSE, Some(Handle::Raw(raw))) => done(|| raw.close()),
             (op::CLOSE, Some(Handle::Txns(txns))) => done(|| txns.close()),
-            (op::ACKNOWLEDGE, Some(Handle::Txn(txn))) => read.u64().map(|receipt| done(|| txn.acknowledge(receipt)))?,
-            (op::HOLD, Some(Handle::Txn(txn))) => read.u8().map(|is_unfinished| done(|| txn.hold(is_unfinished != 0)))?,
-            (op::RESUME, Some(Handle::Txn(txn))) => done(|| txn.resume()),
             (op::FAIL_WRITE, Some(Handle::Txn(txn))) => read.text().map(|message| done(|| txn.fail_write(message)))?,
             (op::FAIL_IN_FLIGHT, Some(Handle::Txn(txn))) => done(|| txn.fail_in_flight()),
-            (op::ABANDON, handle @ Some(Handle::Txn(_))) => {
-                let work = self.operate(handle, read.u8()?, read)?;
-                done(|| drop(work))
-            }
             (_, None) => return Err(Failure::freed()),
             (operation, Some(_)) => {
                 return Err(Failure::configuration(format!(
@@ -432,19 +418,12 @@ impl Hub {
 /// Returns whether an operation usually completes without waiting. Writes of pessimistic transactions do wait for locks.
 fn is_quick(handle: &Handle, operation: u8) -> bool {
     match operation {
-        op::PUT
-        | op::PUT_EXPIRING
-        | op::DELETE
-        | op::BATCH_PUT
-        | op::INSERT
-        | op::LOCK_KEYS
-        | op::SAVEPOINT
-        | op::ROLLBACK_TO => {
+        op::PUT_EXPIRING | op::DELETE | op::BATCH_PUT | op::INSERT | op::LOCK_KEYS | op::SAVEPOINT | op::ROLLBACK_TO => {
             matches!(handle, Handle::Txn(_))
         }
         op::BEGIN | op::SCAN | op::SNAPSHOT | op::WITH_DEADLINE | op::WITH_REPLICA_READS | op::METRICS => true,
-        op::CLOSE | op::ACKNOWLEDGE | op::ABANDON | op::RUN | op::SCAN_ENTRIES | op::STALE_SNAPSHOT => true,
-        op::HOLD | op::RESUME | op::GUARD | op::IS_HELD | op::FAIL_WRITE | op::FAIL_IN_FLIGHT => true,
+        op::CLOSE | op::RUN | op::SCAN_ENTRIES | op::STALE_SNAPSHOT => true,
+        op::GUARD | op::IS_HELD | op::FAIL_WRITE | op::FAIL_IN_FLIGHT => true,
         _ => false,
     }
 }

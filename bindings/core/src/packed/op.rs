@@ -2,13 +2,11 @@
 
 /// `endpoints: text, options: text`. Takes no handle, and returns one.
 pub const RAW_CONNECT: u8 = 1;
-/// `endpoints: text, options: text`. Takes no handle, and returns one.
-pub const TXNS_CONNECT: u8 = 2;
 /// `milliseconds: u64`, on either client. Returns a handle.
 pub const WITH_DEADLINE: u8 = 3;
 /// `key`, on either client, a snapshot or a transaction.
 pub const GET: u8 = 4;
-/// `key, value`. On a raw client also `ttl_ms: u64`, where 0 means no expiry.
+/// `key, value, ttl_ms: u64`, on a raw client, where 0 means no expiry.
 pub const PUT: u8 = 5;
 /// `key`.
 pub const DELETE: u8 = 6;
@@ -26,21 +24,16 @@ pub const COMPARE_AND_SWAP: u8 = 11;
 pub const TTL: u8 = 12;
 /// `start, end`.
 pub const CHECKSUM: u8 = 13;
-/// `start, end, limit: u64, reverse: u8, keys_only: u8`, on a client, snapshot or transaction. A limit of 0 means no limit.
-/// Returns a handle as a number.
+/// `start, end, limit: u64, reverse: u8, keys_only: u8`, on a client, snapshot or transaction. Returns a handle as a number.
 pub const SCAN: u8 = 14;
 /// `pairs_max: u32`, on a scan. 0 means one page.
 pub const NEXT: u8 = 15;
-/// `options: text`. Returns a handle. This and the next four apply to a transactional client.
+/// `options: text`. Returns a handle. This and the next two apply to a database.
 pub const BEGIN: u8 = 16;
 /// No arguments.
 pub const TIMESTAMP: u8 = 17;
 /// `ts: u64, read_from: text`. With 0, the first read gets the timestamp. Returns a handle as a number.
 pub const SNAPSHOT: u8 = 18;
-/// `safe_point: u64`.
-pub const GC: u8 = 19;
-/// `start, end, ts: u64`.
-pub const RESOLVE_LOCKS: u8 = 20;
 /// `key`. This and the next seven apply to a transaction.
 pub const GET_FOR_UPDATE: u8 = 21;
 /// `keys`.
@@ -69,36 +62,27 @@ pub const WATCH: u8 = 32;
 pub const NEXT_BATCH: u8 = 33;
 /// No arguments, on either client. Ends its watches; the handle must still be freed.
 pub const CLOSE: u8 = 34;
-/// `receipt: u64`, from a failure, on its transaction. Records that the program has seen that failure.
-pub const ACKNOWLEDGE: u8 = 35;
-/// `operation: u8` and that operation's arguments, on a transaction. Cancels the operation before it starts, so that a write counts
-/// as lost.
-pub const ABANDON: u8 = 36;
-/// `options: text`, on a transactional client. Returns the handle of a run's first attempt, which is a transaction.
+/// `options: text, is_nested: u8`, on a database. Returns the handle of a run's first attempt, which is a transaction.
 pub const RUN: u8 = 37;
 /// No arguments, on an attempt. Returns what [`COMMIT`] does, or the handle of the next attempt.
 pub const COMMIT_ATTEMPT: u8 = 38;
 /// No arguments, on an attempt. Returns the handle of the next attempt, or no result if the run has ended.
 pub const ABORT_ATTEMPT: u8 = 39;
-/// `token: text`, on a transactional client.
+/// `token: text`, on a database.
 pub const OUTCOME: u8 = 40;
-/// `checks, mutations`, on a transactional client.
+/// `checks, mutations`, on a database.
 pub const APPLY: u8 = 41;
-/// `key, value, expiry`, on a transactional client or a transaction.
+/// `key, value, expiry`, on a database or a transaction.
 pub const PUT_EXPIRING: u8 = 42;
-/// `key`, on a transactional client, snapshot or transaction. Returns at most one entry.
+/// `key`, on a database, snapshot or transaction. Returns at most one entry.
 pub const GET_ENTRY: u8 = 43;
-/// `keys`, on a snapshot.
+/// `keys`, on a database or a snapshot.
 pub const BATCH_GET_ENTRIES: u8 = 44;
-/// Like [`SCAN`], on a snapshot. Its pages are entries.
+/// Like [`SCAN`], on a database or a snapshot. Its pages are entries.
 pub const SCAN_ENTRIES: u8 = 45;
-/// `is_unfinished: u8`, on a transaction; see [`crate::Txn::hold`]. Freeing the handle also ends the hold.
-pub const HOLD: u8 = 46;
-/// No arguments, on a transaction.
-pub const RESUME: u8 = 47;
-/// `key, value, options: text`, on a transactional client. Returns a lease.
+/// `key, value, options: text`, on a database. Returns a lease.
 pub const LOCK: u8 = 48;
-/// `key`, on a transactional client.
+/// `key`, on a database.
 pub const HOLDER: u8 = 49;
 /// A lease's `key, record`, on a transaction.
 pub const GUARD: u8 = 50;
@@ -108,13 +92,15 @@ pub const IS_HELD: u8 = 51;
 pub const LOST: u8 = 52;
 /// No arguments.
 pub const RELEASE: u8 = 53;
-/// Like [`TXNS_CONNECT`], for a database; see [`crate::Txns::open`].
+/// Like [`RAW_CONNECT`], for a database.
 pub const OPEN: u8 = 54;
 /// `message: text`, on a transaction; see [`crate::Txn::fail_write`].
 pub const FAIL_WRITE: u8 = 55;
 /// No arguments, on a transaction; see [`crate::Txn::fail_in_flight`].
 pub const FAIL_IN_FLIGHT: u8 = 56;
-/// `start, end`, on a transactional client. Returns the handle of a snapshot as a number.
+/// `start, end`, on a database. Returns the handle of a snapshot as a number.
 pub const STALE_SNAPSHOT: u8 = 57;
 /// No arguments, on a snapshot. Returns a number, or none on a primary.
 pub const STALE_TIME: u8 = 58;
+/// Like [`APPLY`], but a failed check is a reply.
+pub const TRY_APPLY: u8 = 59;

@@ -123,12 +123,17 @@ fn mutations_keep_their_sign_and_expiry() {
         decode(encode(3, 1)),
         Ok(vec![min.clone().with_ttl(Duration::from_millis(1500))])
     );
-    assert_eq!(decode(encode(3, 2)), Ok(vec![min.until(1500)]));
     assert_eq!(
-        decode(encode(5, 3)),
-        Ok(vec![crate::Mutation::put("k", "").keep_ttl().with_ttl_ms(1500)])
+        decode(encode(3, 2)),
+        Ok(vec![min.with_ttl(std::time::UNIX_EPOCH + Duration::from_millis(1500))])
     );
-    for invalid in [encode(6, 0), encode(3, 6), vec![0xff; 4]] {
+    assert_eq!(
+        decode(encode(5, 1)),
+        Ok(vec![
+            crate::Mutation::put("k", "").keep_ttl().with_ttl(Duration::from_millis(1500))
+        ])
+    );
+    for invalid in [encode(6, 0), encode(3, 4), vec![0xff; 4]] {
         assert_eq!(decode(invalid), Err(Class::Configuration));
     }
 }

@@ -1,7 +1,6 @@
-//! The transactional client and its snapshots as handles. `transaction` has the transactions, `queue` orders their calls, and
-//! `attempt` retries them. `api` has the differences between `open` and TiKV's API.
+//! A database and its snapshots as handles. `transaction` has the transactions, `queue` orders their calls, and `attempt` retries
+//! them.
 
-mod api;
 mod attempt;
 mod queue;
 mod transaction;
@@ -11,26 +10,25 @@ use std::time::Duration;
 
 use base::Ts;
 use bytes::Bytes;
-use client::{Check, CommitToken, KeyRange, Mutation, ReadFrom, Snapshot, TxnClient};
+use client::database::{Run, Snapshot};
+use client::{Applied, Check, CommitToken, Committed, Database, Isolation, KeyRange, Mutation, ReadFrom};
 use futures::{FutureExt, TryFutureExt};
 
-use self::api::Api;
-pub use self::queue::Receipt;
 pub use self::transaction::Txn;
 use crate::local::{Client, Local};
 use crate::scan::Pages;
 use crate::{Expiry, Failure, Lease, Outcome, Reply, Scan, ScanRequest, Watch, options};
 
-/// A database, or TiKV's client for transactions. Cheap to clone.
+/// A database. Cheap to clone.
 #[derive(Clone)]
-pub struct Txns(Client<Api>);
+pub struct Txns(Client<Database>);
 
 /// A read-only snapshot. Clones share its timestamp.
 #[derive(Clone)]
 pub struct Snap(Arc<Local<LazySnapshot>>);
 
 struct LazySnapshot {
-    client: Api,
+    client: Database,
     from: ReadFrom,
     /// The keys of a stale snapshot.
     stale: Option<KeyRange>,
@@ -43,14 +41,7 @@ impl Txns {
     pub async fn open(endpoints: String, options: String) -> Outcome {
         let (endpoints, options) = options::connection(&endpoints, &options)?;
         let db = client::open_with(&endpoints.join(","), options).await?;
-        Ok(Reply::Txns(Txns(Client::new(Ok(Api::Open(db))))))
-    }
-
-    /// Connects a [`TxnClient`] with the text forms of [`options`]. Returns [`Reply::Txns`].
-    pub async fn connect(endpoints: String, options: String) -> Outcome {
-        let (endpoints, options) = options::connection(&endpoints, &options)?;
-        let client = TxnClient::connect(&endpoints, options).await?;
-        Ok(Reply::Txns(Txns(Client::new(Ok(Api::Tikv(client))))))
+        Ok(Reply::Txns(Txns(Client::new(Ok(db)))))
     }
 
     /// Returns a clone with a different deadline per call, which its transactions inherit.
@@ -78,9 +69,19 @@ impl Txns {
         self.snapshot(0, ReadFrom::Leader).scan(request)
     }
 
+    /// Returns [`Reply::Entries`].
+    pub fn batch_get_entries(&self, keys: Vec<Bytes>) -> impl Future<Output = Outcome> + Send + use<> {
+        self.snapshot(0, ReadFrom::Leader).batch_get_entries(keys)
+    }
+
+    /// Like [`Txns::scan`], with pages of [`Reply::Entries`].
+    pub fn scan_entries(&self, request: ScanRequest) -> Scan {
+        self.snapshot(0, ReadFrom::Leader).scan_entries(request)
+    }
+
     /// Commits one put. Returns [`Reply::Done`].
-    pub fn put_expiring(&self, key: Bytes, value: Bytes, expiry: Expiry) -> impl Future<Output = Outcome> + Send + use<> {
-        let put = expiry.apply_to(Mutation::put(key, value));
+    pub fn put(&self, key: Bytes, value: Bytes, expiry: Expiry) -> impl Future<Output = Outcome> + Send + use<> {
+        let put = Mutation::put(key, value).with_ttl(expiry);
         self.apply(Vec::new(), vec![put]).map_ok(|_| Reply::Done)
     }
 
@@ -94,27 +95,39 @@ impl Txns {
         let client = self.0.get();
         async move {
             let (client, (options, isolation)) = (client?, options::txn(&options)?);
-            let (client, rules) = client.transactions(isolation);
-            Ok(Reply::Txn(Txn::new(client.begin(options), None, rules)))
+            Ok(Reply::Txn(Txn::new(isolated(client, isolation).begin_with(options), None)))
         }
     }
 
     /// Starts a run with the text form of [`options::run`], and immediately returns its first attempt as [`Reply::Txn`]. The
     /// binding calls the program's function with it, and then [`Txn::commit_attempt`] or [`Txn::abort_attempt`].
-    pub fn run(&self, options: String) -> impl Future<Output = Outcome> + Send + use<> {
+    /// It fails if the binding finds that it `is_nested` in the function of another run.
+    pub fn run(&self, options: String, is_nested: bool) -> impl Future<Output = Outcome> + Send + use<> {
         let client = self.0.get();
         async move {
             let (client, (options, isolation)) = (client?, options::run(&options)?);
-            let (client, rules) = client.transactions(isolation);
-            attempt::begin(Box::new(client.start_run(options)), rules).await
+            if is_nested {
+                return Err(Run::nested().into());
+            }
+            attempt::begin(Box::new(isolated(client, isolation).start_run(options))).await
         }
     }
 
-    /// Commits all `mutations` if all `checks` hold. Returns [`Reply::Applied`].
+    /// Commits all `mutations` if all `checks` hold, and otherwise fails. Returns [`Reply::Applied`].
     pub fn apply(&self, checks: Vec<Check>, mutations: Vec<Mutation>) -> impl Future<Output = Outcome> + Send + use<> {
         let client = self.0.get();
         async move {
-            let applied = client?.apply(checks, mutations).await?;
+            let Committed { commit_ts, counters } = client?.apply(checks, mutations).await?;
+            transaction::start_background_work().await;
+            Ok(Reply::Applied(Applied::Committed { commit_ts, counters }))
+        }
+    }
+
+    /// Like [`Txns::apply`], but a failed check is a reply.
+    pub fn try_apply(&self, checks: Vec<Check>, mutations: Vec<Mutation>) -> impl Future<Output = Outcome> + Send + use<> {
+        let client = self.0.get();
+        async move {
+            let applied = client?.try_apply(checks, mutations).await?;
             transaction::start_background_work().await;
             Ok(Reply::Applied(applied))
         }
@@ -173,8 +186,7 @@ impl Txns {
         }
     }
 
-    /// Creates a snapshot at a `ts` from [`Txns::timestamp`]. With 0, the first read gets the timestamp. `u64::MAX` reads the
-    /// latest version of each key, which is not consistent across keys.
+    /// Creates a snapshot at a `ts` from [`Txns::timestamp`]. With 0, the first read gets the timestamp.
     pub fn snapshot(&self, ts: u64, from: ReadFrom) -> Snap {
         let snapshot = self.0.get().map(|client| {
             let snapshot = LazySnapshot::new(client, from, None);
@@ -186,27 +198,31 @@ impl Txns {
         Snap(Local::new(snapshot))
     }
 
-    /// Creates a snapshot whose first read gets the recovery point of `keys`; see [`TxnClient::recovery_point`].
+    /// Creates a snapshot whose first read gets the recovery point of `keys`; see [`Database::stale_snapshot`].
     pub fn stale_snapshot(&self, keys: KeyRange) -> Snap {
         let snapshot = |client| LazySnapshot::new(client, ReadFrom::Leader, Some(keys));
         Snap(Local::new(self.0.get().map(snapshot)))
     }
+}
 
-    /// Resolves old locks and advances the GC safe point. Returns the resulting safe point as [`Reply::Ts`].
-    pub fn gc(&self, safe_point: u64) -> impl Future<Output = Outcome> + Send + use<> {
-        let client = self.0.get();
-        async move { Ok(Reply::Ts(Some(client?.gc(Ts(safe_point)).await?.0))) }
-    }
+fn isolated(db: Database, isolation: Option<Isolation>) -> Database {
+    isolation.map(|isolation| db.with_isolation(isolation)).unwrap_or(db)
+}
 
-    /// Resolves the locks in `range` of transactions that started at or before `ts`. Returns their number as [`Reply::Count`].
-    pub fn resolve_locks(&self, range: KeyRange, ts: u64) -> impl Future<Output = Outcome> + Send + use<> {
-        let client = self.0.get();
-        async move { Ok(Reply::Count(client?.resolve_locks(range, Ts(ts)).await? as u64)) }
-    }
+fn sorted(mut keys: Vec<Bytes>) -> Vec<Bytes> {
+    keys.sort_unstable();
+    keys.dedup();
+    keys
+}
+
+/// Returns the keys that have a value as [`Reply::Pairs`].
+fn existing(keys: Vec<Bytes>, values: Vec<Option<Bytes>>) -> Reply {
+    let pairs = keys.into_iter().zip(values).filter_map(|(key, value)| Some((key, value?)));
+    Reply::Pairs(pairs.collect())
 }
 
 impl LazySnapshot {
-    fn new(client: Api, from: ReadFrom, stale: Option<KeyRange>) -> LazySnapshot {
+    fn new(client: Database, from: ReadFrom, stale: Option<KeyRange>) -> LazySnapshot {
         let taken = OnceLock::new();
         LazySnapshot {
             client,
@@ -227,8 +243,8 @@ impl Snap {
         let lazy = self.0.get()?;
         Ok(match (lazy.taken.get(), &lazy.stale) {
             (Some(snapshot), _) => snapshot,
-            (None, Some(keys)) => lazy.take(Box::pin(lazy.client.recovery_point(keys.clone())).await?),
-            (None, None) => lazy.take(lazy.client.snapshot(lazy.client.timestamp().await?)),
+            (None, Some(keys)) => lazy.take(Box::pin(lazy.client.stale_snapshot(keys.clone())).await?),
+            (None, None) => lazy.take(lazy.client.snapshot().await?),
         })
     }
 
@@ -246,8 +262,11 @@ impl Snap {
 
     /// Returns [`Reply::Pairs`].
     pub fn batch_get(&self, keys: Vec<Bytes>) -> impl Future<Output = Outcome> + Send + use<> {
-        let snap = self.clone();
-        async move { Ok(Reply::Pairs(snap.taken().await?.batch_get(keys).await?)) }
+        let (snap, keys) = (self.clone(), sorted(keys));
+        async move {
+            let values = snap.taken().await?.get_many(keys.clone()).await?;
+            Ok(existing(keys, values))
+        }
     }
 
     /// Returns [`Reply::Entries`] with at most one entry.
@@ -257,20 +276,23 @@ impl Snap {
 
     /// Returns [`Reply::Entries`].
     pub fn batch_get_entries(&self, keys: Vec<Bytes>) -> impl Future<Output = Outcome> + Send + use<> {
-        let snap = self.clone();
-        async move { Ok(Reply::Entries(snap.taken().await?.batch_get_exact_entries(keys).await?)) }
+        let (snap, keys) = (self.clone(), sorted(keys));
+        async move {
+            let entries = snap.taken().await?.get_entries(keys).await?;
+            Ok(Reply::Entries(entries.into_iter().flatten().collect()))
+        }
     }
 
     pub fn scan(&self, request: ScanRequest) -> Scan {
         self.scan_with(request, |snapshot, request| {
-            Pages::pairs(snapshot.scan(request.range, request.options))
+            Pages::pairs(snapshot.scan_with(request.range, request.options))
         })
     }
 
     /// Creates a scan whose pages are [`Reply::Entries`].
     pub fn scan_entries(&self, request: ScanRequest) -> Scan {
         self.scan_with(request, |snapshot, request| {
-            Pages::entries(snapshot.scan_exact_entries(request.range, request.options))
+            Pages::entries(snapshot.scan_entries(request.range, request.options))
         })
     }
 

@@ -6,13 +6,14 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use client::{Check, Error, KeyRange, Pair, Run, Savepoint, Transaction};
+use client::database::{Run, Transaction};
+use client::{Check, Error, KeyRange, Pair, Savepoint};
 use futures::future::BoxFuture;
 use futures::{FutureExt, TryFutureExt};
 use tokio::sync::{RwLock, RwLockWriteGuard};
 
-use super::api::Rules;
-use super::queue::{Access, Obstacle, Queue, Receipt, Turn, Write};
+use super::queue::{Access, Queue, Turn, Write};
+use super::{existing, sorted};
 use crate::local::Local;
 use crate::scan::Pages;
 use crate::{Expiry, Failure, Outcome, Reply, Scan, ScanRequest};
@@ -20,8 +21,7 @@ use crate::{Expiry, Failure, Outcome, Reply, Scan, ScanRequest};
 /// A transaction, shared by its clones. Dropping the last one rolls it back if it is unfinished.
 ///
 /// Its calls take effect in the order in which their methods were called, so each future must be started or dropped promptly.
-/// Dropping the future of a write fails the commit. So does a rejected write, unless [`Failure::acknowledge`] is called first.
-/// In a transaction from [`Txns::open`](super::Txns::open), any failed write fails the commit, and so does a call in flight.
+/// The commit fails after a write has failed or was dropped, and while a call is in flight.
 #[derive(Clone)]
 pub struct Txn(Arc<Local<Shared>>);
 
@@ -32,7 +32,6 @@ struct Shared {
     deadline: Duration,
     /// True if it belongs to a run, which alone may end it.
     is_attempt: bool,
-    rules: Rules,
     /// Each page read of a scan holds a clone, because it takes no turn in the queue.
     page_reads: Arc<()>,
     /// See [`Txn::report_idle`].
@@ -54,7 +53,12 @@ pub(super) struct Ended {
     pub run: Option<Box<Run>>,
     /// Why it must not commit.
     pub obstacle: Option<Failure>,
-    pub rules: Rules,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Ending {
+    Commit,
+    Rollback,
 }
 
 impl Drop for State {
@@ -67,15 +71,11 @@ impl Drop for State {
 }
 
 impl Txn {
-    pub(super) fn new(mut transaction: Transaction, run: Option<Box<Run>>, rules: Rules) -> Txn {
-        if rules == Rules::Open {
-            transaction.require_all_writes();
-        }
+    pub(super) fn new(transaction: Transaction, run: Option<Box<Run>>) -> Txn {
         Txn(Local::new(Ok(Shared {
             queue: Queue::default(),
             deadline: transaction.deadline(),
             is_attempt: run.is_some(),
-            rules,
             page_reads: Arc::default(),
             is_idle: AtomicBool::new(false),
             state: RwLock::new(State {
@@ -99,7 +99,7 @@ impl Txn {
     /// Returns [`Reply::Entries`] with at most one entry.
     pub fn get_entry(&self, key: Bytes) -> impl Future<Output = Outcome> + Send + use<> {
         self.read(|txn| {
-            txn.get_exact_entry(key)
+            txn.get_entry(key)
                 .map_ok(|entry| Reply::Entries(Vec::from_iter(entry)))
                 .boxed()
         })
@@ -107,7 +107,8 @@ impl Txn {
 
     /// Returns [`Reply::Pairs`].
     pub fn batch_get(&self, keys: Vec<Bytes>) -> impl Future<Output = Outcome> + Send + use<> {
-        self.read(|txn| txn.batch_get(keys).map_ok(Reply::Pairs).boxed())
+        let keys = sorted(keys);
+        self.read(|txn| txn.get_many(keys.clone()).map_ok(|values| existing(keys, values)).boxed())
     }
 
     /// Creates a scan that includes the writes that were started before its first page read. It does not keep the transaction or
@@ -123,7 +124,7 @@ impl Txn {
             let request = request.clone();
             let txn = shared.upgrade().map(Txn).ok_or_else(Failure::closed);
             let opened = txn.map(|txn| {
-                txn.read(move |txn| async move { Ok(Pages::pairs(txn.scan(request.range, request.options))) }.boxed())
+                txn.read(move |txn| async move { Ok(Pages::pairs(txn.scan_with(request.range, request.options))) }.boxed())
             });
             async move { opened?.await }.boxed()
         });
@@ -137,24 +138,18 @@ impl Txn {
 
     /// Returns [`Reply::Pairs`].
     pub fn batch_get_for_update(&self, keys: Vec<Bytes>) -> impl Future<Output = Outcome> + Send + use<> {
-        self.write(Box::new(|txn| txn.batch_get_for_update(keys).map_ok(Reply::Pairs).boxed()))
+        let keys = sorted(keys);
+        self.write(Box::new(|txn| {
+            txn.get_many_for_update(keys.clone())
+                .map_ok(|values| existing(keys, values))
+                .boxed()
+        }))
     }
 
     /// Returns [`Reply::Done`].
-    pub fn put(&self, key: Bytes, value: Bytes) -> impl Future<Output = Outcome> + Send + use<> {
-        self.write(Box::new(|txn| txn.put(key, value).map_ok(|()| Reply::Done).boxed()))
-    }
-
-    /// Returns [`Reply::Done`].
-    pub fn put_expiring(&self, key: Bytes, value: Bytes, expiry: Expiry) -> impl Future<Output = Outcome> + Send + use<> {
-        let expiry = self.0.get().map_or(expiry, |shared| shared.rules.expiry(expiry));
-        self.write(Box::new(move |txn| match expiry {
-            Expiry::Never => txn.put(key, value).map_ok(|()| Reply::Done).boxed(),
-            Expiry::After(ttl) => txn.put_with_ttl(key, value, ttl).map_ok(|()| Reply::Done).boxed(),
-            Expiry::At(time) => txn.put_until(key, value, time).map_ok(|()| Reply::Done).boxed(),
-            Expiry::AfterMs(ttl_ms) => txn.put_with_ttl_ms(key, value, ttl_ms).map_ok(|()| Reply::Done).boxed(),
-            Expiry::AtMs(time_ms) => txn.put_until_ms(key, value, time_ms).map_ok(|()| Reply::Done).boxed(),
-            Expiry::Kept => txn.put_keeping_ttl(key, value).map_ok(|()| Reply::Done).boxed(),
+    pub fn put(&self, key: Bytes, value: Bytes, expiry: Expiry) -> impl Future<Output = Outcome> + Send + use<> {
+        self.write(Box::new(move |txn| {
+            txn.put_with_ttl(key, value, expiry).map_ok(|()| Reply::Done).boxed()
         }))
     }
 
@@ -168,7 +163,7 @@ impl Txn {
 
     /// Returns [`Reply::Done`].
     pub fn batch_put(&self, pairs: Vec<Pair>) -> impl Future<Output = Outcome> + Send + use<> {
-        self.write(Box::new(|txn| txn.batch_put(pairs).map_ok(|()| Reply::Done).boxed()))
+        self.write(Box::new(|txn| txn.put_many(pairs).map_ok(|()| Reply::Done).boxed()))
     }
 
     /// Returns [`Reply::Done`].
@@ -205,12 +200,13 @@ impl Txn {
         }
     }
 
-    /// Undoes the writes since a savepoint, including lost and rejected ones, and discards later savepoints. Returns
+    /// Undoes the writes since a savepoint, including failed ones, and discards later savepoints. Returns
     /// [`Reply::Done`].
     pub fn rollback_to(&self, number: u64) -> impl Future<Output = Outcome> + Send + use<> {
         let (txn, turn) = (self.clone(), self.join(Access::Exclusive, None));
-        if let (Ok(shared), Ok(turn)) = (self.0.get(), &turn) {
-            turn.obstruct(shared.rules.unfinished_rollback());
+        // The commit must fail if this call is dropped.
+        if let Ok(turn) = &turn {
+            turn.obstruct(Failure::in_flight());
         }
         async move {
             let (shared, mut turn) = (txn.0.get()?, turn?);
@@ -221,7 +217,8 @@ impl Txn {
             let transaction = transaction.as_mut().ok_or_else(Failure::closed)?;
             let Some((savepoint, created)) = usize::try_from(number).ok().and_then(|number| savepoints.get(number)) else {
                 let failure = Failure::configuration(format!("savepoint {number} does not exist"));
-                return Err(shared.rules.reject(&turn, failure));
+                turn.obstruct(Failure::failed_write(&failure.message));
+                return Err(failure);
             };
             transaction.rollback_to(savepoint);
             shared.queue.undo(*created..=turn.number);
@@ -230,20 +227,17 @@ impl Txn {
         }
     }
 
-    /// Waits for the earlier calls and commits, unless one of their writes was lost. Returns [`Reply::Ts`].
+    /// Returns [`Reply::Ts`].
     pub fn commit(&self) -> impl Future<Output = Outcome> + Send + use<> {
-        let ended = self.end(Access::Commit, false);
+        let ended = self.end(Ending::Commit, false);
         async move {
             let Ended {
-                transaction,
-                obstacle,
-                rules,
-                ..
+                transaction, obstacle, ..
             } = ended.await?;
             if let Some(obstacle) = obstacle {
                 return Err(obstacle);
             }
-            let committed = transaction.commit().await.map_err(|error| rules.report(error))?;
+            let committed = transaction.commit().await?;
             start_background_work().await;
             Ok(Reply::Ts(committed.map(|ts| ts.0)))
         }
@@ -251,7 +245,7 @@ impl Txn {
 
     /// Returns [`Reply::Done`].
     pub fn rollback(&self) -> impl Future<Output = Outcome> + Send + use<> {
-        let ended = self.end(Access::Exclusive, false);
+        let ended = self.end(Ending::Rollback, false);
         async move { Ok(ended.await?.transaction.rollback().await.map(|()| Reply::Done)?) }
     }
 
@@ -274,39 +268,6 @@ impl Txn {
     pub fn report_idle(&self) {
         if let Ok(shared) = self.0.get() {
             shared.is_idle.store(true, Ordering::Relaxed);
-        }
-    }
-
-    /// Announces a write that the binding will start later. A commit fails unless the receipt was acknowledged by then. Returns
-    /// `None` if the transaction is unusable anyway.
-    pub fn announce(&self) -> Option<Receipt> {
-        Some(self.0.get().ok()?.queue.announce())
-    }
-
-    /// Holds back the commit that the binding starts next, until [`Txn::resume`]. Any other call in between fails that commit. So
-    /// does `is_unfinished`, with which the binding reports that the program's work could still write.
-    pub fn hold(&self, is_unfinished: bool) {
-        if let Ok(shared) = self.0.get() {
-            shared.queue.hold(is_unfinished);
-        }
-    }
-
-    /// Lets a held commit continue. Call it once the callbacks of the earlier calls have run.
-    pub fn resume(&self) {
-        if let Ok(shared) = self.0.get() {
-            shared.queue.resume();
-        }
-    }
-
-    /// Returns whether an announced write has not started.
-    pub fn has_unstarted(&self) -> bool {
-        self.0.get().is_ok_and(|shared| shared.queue.has_unstarted())
-    }
-
-    /// Acknowledges a receipt by its number.
-    pub fn acknowledge(&self, number: u64) {
-        if let Ok(shared) = self.0.get() {
-            shared.queue.receipt(number).acknowledge();
         }
     }
 
@@ -340,20 +301,17 @@ impl Txn {
             let call = pin!(async move {
                 let mut state = shared.enter(&mut turn).await;
                 let write = turn.write.take().expect("the turn was created with a write");
-                match write(state.transaction.as_mut().ok_or_else(Failure::closed)?).await {
-                    Err(error) if error.is_rejection() => Err(shared.rules.reject(&turn, error.into())),
-                    outcome => outcome.map_err(|error| shared.rules.report(error)),
-                }
+                Ok(write(state.transaction.as_mut().ok_or_else(Failure::closed)?).await?)
             });
             shared.limit(is_ready, call).await
         }
     }
 
     /// Waits for the earlier calls, and takes the transaction. `by_run` must be true for an attempt, and only for one.
-    pub(super) fn end(&self, access: Access, by_run: bool) -> impl Future<Output = Result<Ended, Failure>> + Send + use<> {
+    pub(super) fn end(&self, ending: Ending, by_run: bool) -> impl Future<Output = Result<Ended, Failure>> + Send + use<> {
         let (txn, turn) = (
             self.clone(),
-            self.0.get().and_then(|shared| shared.join_to_end(access, by_run)),
+            self.0.get().and_then(|shared| shared.join_to_end(ending, by_run)),
         );
         async move {
             let (shared, mut turn) = (txn.0.get()?, turn?);
@@ -361,8 +319,7 @@ impl Txn {
             Ok(Ended {
                 transaction: state.transaction.take().ok_or_else(Failure::closed)?,
                 run: state.run.take(),
-                obstacle: turn.check_obstacles().err(),
-                rules: shared.rules,
+                obstacle: turn.obstacle(),
             })
         }
     }
@@ -375,26 +332,21 @@ pub(super) async fn start_background_work() {
 }
 
 impl Shared {
-    fn join_to_end(&self, access: Access, by_run: bool) -> Result<Turn, Failure> {
-        if access != Access::Commit || self.is_attempt != by_run {
-            // A rollback or a misuse is no unfinished work.
-            self.queue.resume();
-        }
+    fn join_to_end(&self, ending: Ending, by_run: bool) -> Result<Turn, Failure> {
         match (self.is_attempt, by_run) {
             (true, false) => {
                 // The run must not commit what its function meant to roll back, even if the function ignores this failure.
-                let obstacle = Obstacle::Rejected(Box::new(Failure::ended_in_run()));
-                self.queue.join(Access::Read, None).obstruct(obstacle);
+                self.fail_commit(Failure::ended_in_run());
                 Err(Failure::ended_in_run())
             }
             (false, true) => Err(Failure::configuration(
                 "the transaction is not an attempt of a run: commit it or roll it back".into(),
             )),
             _ => {
-                if self.rules == Rules::Open && access == Access::Commit && self.has_call_in_flight() {
+                if ending == Ending::Commit && self.has_call_in_flight() {
                     self.fail_commit(Failure::in_flight());
                 }
-                Ok(self.queue.join(access, None))
+                Ok(self.queue.join(Access::Exclusive, None))
             }
         }
     }
@@ -404,9 +356,7 @@ impl Shared {
     }
 
     fn fail_commit(&self, failure: Failure) {
-        self.queue
-            .join(Access::Read, None)
-            .obstruct(Obstacle::Failed(Box::new(failure)));
+        self.queue.join(Access::Read, None).obstruct(failure);
     }
 
     /// Waits for an exclusive turn, and reports the writes that were dropped before it to the client.

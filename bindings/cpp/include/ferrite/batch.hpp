@@ -1,4 +1,4 @@
-// The checks, mutations and results of atomic batches. Programs include <ferrite/client.hpp>.
+// The checks, mutations and results of atomic batches. Programs include <ferrite/database.hpp>.
 #ifndef FERRITE_BATCH_HPP
 #define FERRITE_BATCH_HPP
 
@@ -6,7 +6,7 @@
 
 namespace ferrite {
 
-/// A condition on one key, for txn_client::apply(). An expired key is absent. It copies its arguments.
+/// A condition on one key, for database::apply(). An expired key is absent. It copies its arguments.
 class check {
 public:
     static check exists(bytes_view key) { return check(FERRITE_CHECK_KIND_EXISTS, key, {}, 0); }
@@ -35,7 +35,7 @@ private:
     std::uint64_t commit_ts_;
 };
 
-/// A change of one key, for txn_client::apply(). It copies its arguments.
+/// A change of one key, for database::apply(). It copies its arguments.
 ///
 /// A counter is a signed 64-bit integer in decimal digits. If its key is absent, add, min and max store their operand.
 class mutation {
@@ -53,32 +53,19 @@ public:
     /// Raises a counter to `limit` if it is less.
     static mutation max(bytes_view key, std::int64_t limit) { return mutation(FERRITE_MUTATION_KIND_MAX, key, {}, limit); }
 
-    /// Makes the value expire, as in transaction::put(). A counter takes the TTL only when it is created.
+    /// Makes the value expire, as in txn::put(). A counter takes the TTL only when it is created.
     [[nodiscard]] mutation with_ttl(std::chrono::milliseconds ttl) && {
         ttl_ms_ = detail::life(ttl);
         return std::move(*this);
     }
     /// Like with_ttl(), with a time. Without one, the value does not expire.
-    [[nodiscard]] mutation until(std::optional<std::chrono::sys_seconds> expires_at) && {
-        expires_at_ = detail::unix_seconds(expires_at);
-        exact_ = 0;
-        return std::move(*this);
-    }
-    /// Like with_ttl(), without rounding.
-    [[nodiscard]] mutation with_ttl_ms(std::chrono::milliseconds ttl) && {
-        ttl_ms_ = detail::life(ttl);
-        exact_ = FERRITE_MUTATION_EXACT;
-        return std::move(*this);
-    }
-    /// Like until(), to the millisecond.
-    [[nodiscard]] mutation until_ms(std::optional<time_ms> expires_at) && {
+    [[nodiscard]] mutation until(std::optional<time_ms> expires_at) && {
         expires_at_ = detail::unix_millis(expires_at);
-        exact_ = FERRITE_MUTATION_EXACT;
         return std::move(*this);
     }
 
     ferrite_mutation raw() const {
-        return {kind_ | exact_, bytes_view(key_).raw(), bytes_view(value_).raw(), operand_, ttl_ms_, expires_at_};
+        return {kind_, bytes_view(key_).raw(), bytes_view(value_).raw(), operand_, ttl_ms_, expires_at_};
     }
 
 private:
@@ -89,10 +76,17 @@ private:
     std::string key_, value_;
     std::int64_t operand_;
     std::uint64_t ttl_ms_ = 0, expires_at_ = 0;
-    std::uint32_t exact_ = 0;
 };
 
-/// The result of txn_client::apply().
+/// The result of database::apply().
+struct committed {
+    /// Without mutations, this is the timestamp at which the checks held.
+    std::uint64_t commit_ts = 0;
+    /// The new value for each add, min and max, in the order of the mutations.
+    std::vector<std::int64_t> counters;
+};
+
+/// The result of database::try_apply().
 struct applied {
     /// False if a check failed. Nothing was changed then.
     bool committed = false;
@@ -117,6 +111,11 @@ inline applied applied_of(result_ptr result) {
     batch.counters.assign(first, first + count);
     batch.current = optional_entry(std::move(result));
     return batch;
+}
+
+inline committed committed_of(result_ptr result) {
+    applied batch = applied_of(std::move(result));
+    return {batch.commit_ts, std::move(batch.counters)};
 }
 
 /// Converts checks or mutations for the C interface. The results point into `items`.

@@ -1,4 +1,4 @@
-// Errors, results, calls and coroutines. Programs include <ferrite/client.hpp>.
+// Errors, results, calls and coroutines. Programs include <ferrite/database.hpp>.
 #ifndef FERRITE_CALL_HPP
 #define FERRITE_CALL_HPP
 
@@ -53,6 +53,30 @@ private:
     std::size_t size_ = 0;
 };
 
+using time_ms = std::chrono::sys_time<std::chrono::milliseconds>;
+
+namespace detail {
+
+/// Converts an expiry of the C interface, where 0 means never.
+inline std::optional<time_ms> expiry_of(std::uint64_t time) {
+    return time == 0 ? std::nullopt : std::optional(time_ms(std::chrono::milliseconds(time)));
+}
+
+}  // namespace detail
+
+/// A copy of a key, its value and the value's metadata.
+struct entry {
+    std::string key;
+    std::string value;
+    /// When the value was committed; 0 for a transaction's own write.
+    std::uint64_t commit_ts;
+    std::optional<time_ms> expires_at;
+
+    explicit entry(const ferrite_entry& raw)
+        : key(bytes_view(raw.key).str()), value(bytes_view(raw.value).str()), commit_ts(raw.commit_ts),
+          expires_at(detail::expiry_of(raw.expires_at_ms)) {}
+};
+
 /// Error kinds. Their names are the same in every language.
 enum class kind : std::uint8_t {
     retryable = FERRITE_CLASS_RETRYABLE,
@@ -71,6 +95,7 @@ enum class kind : std::uint8_t {
     internal = FERRITE_CLASS_INTERNAL,
     too_old = FERRITE_CLASS_TOO_OLD,
     lease_lost = FERRITE_CLASS_LEASE_LOST,
+    check_failed = FERRITE_CLASS_CHECK_FAILED,
 };
 
 /// Why a call failed.
@@ -83,10 +108,13 @@ struct error {
     bool retryable = false;
     /// The key that caused the error, if any.
     std::optional<std::string> key;
-    /// Identifies an undetermined commit or batch, for txn_client::outcome().
+    /// Identifies an undetermined commit or batch, for database::outcome().
     std::optional<std::string> token;
     /// A code such as `conflict` or `no_grant`, or empty. Unlike the message, it never changes.
     std::string reason{};
+    /// For kind::check_failed: the position of the first check that failed, and what its key held instead.
+    std::size_t failed_check = 0;
+    std::optional<entry> current{};
 
     std::string_view name() const { return ferrite_class_name(static_cast<std::uint32_t>(kind)); }
 };
@@ -136,7 +164,7 @@ private:
         if (has_value()) {
             return;
         }
-        if (error().reason == "conflict") {
+        if (error().kind == kind::conflict) {
             throw conflict_error(error());
         }
         throw failed(error());
@@ -171,6 +199,10 @@ struct access {
 /// Converts a duration to milliseconds. A negative one becomes 0.
 inline std::uint64_t millis(std::chrono::milliseconds time) { return time.count() < 0 ? 0 : static_cast<std::uint64_t>(time.count()); }
 
+inline std::optional<std::string> optional_text(const char* text) {
+    return text == nullptr ? std::nullopt : std::optional<std::string>(text);
+}
+
 inline ferrite::error error_of(const ferrite_result* result) {
     ferrite::error error;
     error.kind = static_cast<ferrite::kind>(ferrite_result_class(result));
@@ -180,11 +212,12 @@ inline ferrite::error error_of(const ferrite_result* result) {
     if (ferrite_bytes key; ferrite_result_key(result, &key)) {
         error.key = bytes_view(key).str();
     }
-    if (const char* token = ferrite_result_token(result)) {
-        error.token = token;
-    }
-    if (const char* reason = ferrite_result_reason(result)) {
-        error.reason = reason;
+    error.token = optional_text(ferrite_result_token(result));
+    error.reason = optional_text(ferrite_result_reason(result)).value_or("");
+    std::size_t count = 0;
+    const ferrite_entry* current = ferrite_result_entries(result, &count);
+    if (ferrite_result_failed_check(result, &error.failed_check) && count > 0) {
+        error.current.emplace(*current);
     }
     return error;
 }

@@ -1,4 +1,4 @@
-// The recommended C++23 API: ferrite::open() returns a database. It is a header-only wrapper of ferrite_open().
+// The C++23 API: ferrite::open() returns a database. It is a header-only wrapper of ferrite_open().
 //
 // Each request starts immediately and returns a call<T>. get() blocks for its result<T>, and co_await suspends for it. A
 // coroutine is resumed on a thread of the library and must not block there. Arguments are copied before the function returns.
@@ -6,7 +6,8 @@
 #ifndef FERRITE_DATABASE_HPP
 #define FERRITE_DATABASE_HPP
 
-#include <ferrite/client.hpp>
+#include <ferrite/lease.hpp>
+#include <ferrite/run.hpp>
 #include <ferrite/tuple.hpp>
 
 #include <map>
@@ -48,6 +49,16 @@ struct expiry {
     expiry(keep_ttl_t) : is_kept(true) {}
 };
 
+/// Selects the replicas that serve a snapshot's reads. A read that fails on a follower is retried on the leader.
+enum class read_from : std::uint8_t {
+    /// The leader of each region.
+    leader = FERRITE_READ_FROM_LEADER,
+    /// Follower read: any replica. It is as fresh as a leader read, but adds a round trip to the leader.
+    replica = FERRITE_READ_FROM_REPLICA,
+    /// Stale read: any replica, up to its resolved timestamp, without the leader. Use it for snapshots a few seconds old.
+    stale = FERRITE_READ_FROM_STALE,
+};
+
 namespace detail {
 
 inline std::optional<std::string> optional_string(result_ptr result) {
@@ -85,6 +96,12 @@ inline task<result<optional_strings>> values_of(std::vector<std::string> keys, c
     co_return values;
 }
 
+/// The result points into both arguments.
+inline ferrite_range raw(const key_range& keys, const scan_options& options) {
+    const std::uint64_t* limit = options.limit ? &*options.limit : nullptr;
+    return {bytes_view(keys.start).raw(), bytes_view(keys.end).raw(), limit, options.reverse, options.keys_only};
+}
+
 /// The reads of a database, a snapshot and a transaction. The parameters are the class, and its functions in the C interface.
 template <class Self, auto Get, auto GetEntry, auto BatchGet, auto Scan>
 class reader {
@@ -92,9 +109,7 @@ public:
     /// Returns the value of a key, if it exists.
     call<std::optional<std::string>> get(bytes_view key) const { return self().start(optional_string, Get, key.raw()); }
     /// Like get(), with the commit timestamp and the expiry.
-    call<std::optional<exact_entry>> get_entry(bytes_view key) const {
-        return self().start(optional_exact_entry, GetEntry, key.raw());
-    }
+    call<std::optional<entry>> get_entry(bytes_view key) const { return self().start(optional_entry, GetEntry, key.raw()); }
     /// Returns the values of `keys` at one moment, in the same order.
     task<result<optional_strings>> get_many(std::span<const bytes_view> keys) const {
         auto given = raw(keys);
@@ -103,7 +118,7 @@ public:
     task<result<optional_strings>> get_many(std::initializer_list<bytes_view> keys) const { return get_many(std::span(keys)); }
     /// Creates a scan of a prefix or a range, as it is at one moment.
     ferrite::scan scan(const key_range& keys, scan_options options = {}) const {
-        ferrite_range request = range{keys.start, keys.end, options.limit, options.reverse, options.keys_only}.raw();
+        ferrite_range request = detail::raw(keys, options);
         return ferrite::scan(Scan(self().handle_.get(), &request));
     }
 
@@ -121,6 +136,16 @@ public:
 
     /// For database::stale_snapshot(), returns when the primary had this state, or nothing on a primary. It counts as a read.
     call<std::optional<time_ms>> stale_time() const { return start(detail::optional_time, ferrite_snapshot_stale_time); }
+    /// Returns the entries of those keys that exist, in key order.
+    call<std::vector<entry>> get_entries(std::span<const bytes_view> keys) const {
+        auto given = detail::raw(keys);
+        return start(detail::all_entries, ferrite_snapshot_batch_get_entries, given.data(), given.size());
+    }
+    /// Like scan(), with commit timestamps and expiries.
+    entry_scan scan_entries(const key_range& keys, scan_options options = {}) const {
+        ferrite_range request = detail::raw(keys, options);
+        return entry_scan(ferrite_snapshot_scan_entries(handle_.get(), &request));
+    }
 
 private:
     friend reader;
@@ -142,9 +167,29 @@ public:
     txn(txn&&) = default;
     txn& operator=(txn&&) = default;
 
+    /// Returns the timestamp at which the transaction reads. Gets it now if nothing was read or locked yet.
+    call<std::uint64_t> start_ts() const { return start(detail::number, ferrite_txn_start); }
     /// Locks a key and reads it. A pessimistic transaction reads the latest value.
     call<std::optional<std::string>> get_for_update(bytes_view key) {
         return start(detail::optional_string, ferrite_txn_get_for_update, key.raw());
+    }
+    /// Like get_for_update(), for several keys. The values are in the same order.
+    task<result<detail::optional_strings>> get_many_for_update(std::span<const bytes_view> keys) {
+        auto given = detail::raw(keys);
+        call<pairs> read = start(detail::all_pairs, ferrite_txn_batch_get_for_update, given.data(), given.size());
+        return detail::values_of({keys.begin(), keys.end()}, std::move(read));
+    }
+    /// Locks keys against writes by other transactions, without changing them.
+    call<done> lock_keys(std::span<const bytes_view> keys) {
+        auto given = detail::raw(keys);
+        return start(detail::nothing, ferrite_txn_lock_keys, given.data(), given.size());
+    }
+    /// Sets a key that must not exist. Otherwise this call or the commit fails with kind::exists.
+    call<done> insert(bytes_view key, bytes_view value) { return start(detail::nothing, ferrite_txn_insert, key.raw(), value.raw()); }
+    /// Sets all keys, and makes them permanent.
+    call<done> put_many(std::span<const pair_view> pairs) {
+        auto given = detail::raw(pairs);
+        return start(detail::nothing, ferrite_txn_batch_put, given.data(), given.size());
     }
     /// Sets a key. Without a `ttl`, it becomes permanent.
     call<done> put(bytes_view key, bytes_view value, expiry ttl = {}) {
@@ -174,6 +219,9 @@ private:
     friend reader;
     friend struct detail::attempts<txn>;
 
+    explicit txn(std::shared_ptr<const ferrite_txn> handle) : handle_(std::move(handle)) {}
+    static txn borrow(const ferrite_txn* handle) { return txn(std::shared_ptr<const ferrite_txn>(handle, [](const ferrite_txn*) {})); }
+
     /// The library cannot see whether a result has reached the program, so this counts the calls until then.
     template <class T>
     call<T> start(T (*shape)(detail::result_ptr), auto function, auto... arguments) const {
@@ -191,28 +239,27 @@ private:
     }
 
     /// Returns the handle for the call that ends the transaction.
-    ferrite_txn* ending() const {
+    const ferrite_txn* ending() const {
         if (handle_ != nullptr && *in_flight_ > 0) {
             ferrite_txn_fail_in_flight(handle_.get());
         }
         return handle_.get();
     }
 
-    std::shared_ptr<ferrite_txn> handle_;
+    std::shared_ptr<const ferrite_txn> handle_;
     std::shared_ptr<std::atomic<std::size_t>> in_flight_ = std::make_shared<std::atomic<std::size_t>>(0);
 };
 
 /// The transactional keys of a cluster or a keyspace. Each call is a transaction of its own. May be used from any thread.
 class database
-    : public detail::reader<database, ferrite_txns_get, ferrite_txns_get_entry, ferrite_txns_batch_get, ferrite_txns_scan>,
-      private txn_client {
+    : public detail::reader<database, ferrite_txns_get, ferrite_txns_get_entry, ferrite_txns_batch_get, ferrite_txns_scan> {
 public:
-    explicit database(ferrite_txns* handle) : txn_client(handle) {}
+    explicit database(ferrite_txns* handle) : handle_(handle) {}
 
     /// Sets a key. Without a `ttl`, it becomes permanent.
     call<done> put(bytes_view key, bytes_view value, expiry ttl = {}) const {
         mutation change = ttl.is_kept ? mutation::put_keeping_ttl(key, value) : mutation::put(key, value);
-        change = ttl.after ? std::move(change).with_ttl(*ttl.after) : std::move(change).until_ms(ttl.at);
+        change = ttl.after ? std::move(change).with_ttl(*ttl.after) : std::move(change).until(ttl.at);
         ferrite_mutation raw = change.raw();
         return start(detail::nothing, ferrite_txns_apply, nullptr, 0U, &raw, 1U);
     }
@@ -229,8 +276,7 @@ public:
     template <class F>
     auto run(F function, const std::string& options = {}) const {
         using returns = std::decay_t<std::invoke_result_t<F&, txn&>>;
-        call<txn> first = start(take_txn, ferrite_txns_begin_run, options.c_str());
-        return detail::attempts<txn>::run(std::move(first), std::move(function), std::type_identity<returns>{});
+        return detail::attempts<txn>::run(handle_.get(), options.c_str(), std::move(function), std::type_identity<returns>{});
     }
     /// Begins a serializable transaction that you commit yourself. Unlike run(), it leaves kind::conflict to the caller.
     call<txn> begin(const std::string& options = {}) const { return start(take_txn, ferrite_txns_begin, options.c_str()); }
@@ -245,10 +291,10 @@ public:
     }
     /// Watches a prefix or a range. Options are those of ferrite_txns_watch(), such as `snapshot` or `after=CHECKPOINT`.
     call<ferrite::watch> watch(const key_range& keys, const std::string& options = {}) const {
-        return txn_client::watch(keys.start, keys.end, options);
+        return start(detail::take_watch, ferrite_txns_watch, bytes_view(keys.start).raw(), bytes_view(keys.end).raw(), options.c_str());
     }
     call<ferrite::watch> watch_key(bytes_view key, const std::string& options = {}) const {
-        return txn_client::watch_key(key, options);
+        return watch({key, {}}, "match=key," + options);
     }
     /// Returns the value of a lock's holder, unless the lock is free.
     call<std::optional<std::string>> holder(bytes_view key) const {
@@ -258,21 +304,60 @@ public:
     database with_deadline(std::chrono::milliseconds deadline) const {
         return database(ferrite_txns_with_deadline(handle_.get(), detail::millis(deadline)));
     }
-
-    /// These are described in <ferrite/client.hpp>. Here the TTL of a mutation is always exact.
-    using txn_client::apply, txn_client::lock, txn_client::outcome, txn_client::timestamp, txn_client::metrics, txn_client::close;
+    /// Commits all mutations if all checks hold, atomically and at most once. The checks see the state before the mutations, and a
+    /// key can have one mutation. A failed check is kind::check_failed, or kind::lease_lost for a guard.
+    call<committed> apply(const std::vector<check>& checks, const std::vector<mutation>& mutations) const {
+        return start_batch(detail::committed_of, ferrite_txns_apply, checks, mutations);
+    }
+    /// Like apply(), but a failed check is a value.
+    call<applied> try_apply(const std::vector<check>& checks, const std::vector<mutation>& mutations) const {
+        return start_batch(detail::applied_of, ferrite_txns_try_apply, checks, mutations);
+    }
+    /// Waits until the lock at `key` is free, and acquires it. Options are those of ferrite_txns_lock(), such as `ttl=30s,wait=0`.
+    /// Others can read `value` with holder().
+    call<lease> lock(bytes_view key, const std::string& options = {}, bytes_view value = {}) const {
+        return call<lease>::begin(
+            [](detail::result_ptr result) { return lease(ferrite_result_take_lease(result.get())); },
+            [&](auto... to) { ferrite_txns_lock(handle_.get(), key.raw(), value.raw(), options.c_str(), to...); });
+    }
+    /// Settles a commit or batch by its error::token. Unless it is already committed, this rolls it back permanently. It is safe
+    /// to repeat.
+    call<ferrite::outcome> outcome(const std::string& token) const {
+        return call<ferrite::outcome>::begin(
+            [](detail::result_ptr result) {
+                auto state = static_cast<commit_state>(ferrite_result_outcome(result.get()));
+                return ferrite::outcome{state, detail::optional_number(std::move(result))};
+            },
+            [&](auto... to) { ferrite_txns_outcome(handle_.get(), token.c_str(), to...); });
+    }
+    /// Gets a timestamp from PD that is greater than all earlier ones.
+    call<std::uint64_t> timestamp() const {
+        return call<std::uint64_t>::begin(detail::number, [&](auto... to) { ferrite_txns_timestamp(handle_.get(), to...); });
+    }
+    /// Returns the client's metrics in the Prometheus text format.
+    std::string metrics() const { return detail::text(ferrite_txns_metrics(handle_.get())); }
+    /// Ends the database's watches, and fails later calls on this object with kind::closed. Calls in flight continue.
+    void close() { ferrite_txns_close(handle_.get()); }
 
 private:
     friend reader;
+    template <class T>
+    call<T> start_batch(T (*shape)(detail::result_ptr), auto function, const auto& checks, const auto& mutations) const {
+        std::vector<ferrite_check> conditions = detail::raw_items(checks);
+        std::vector<ferrite_mutation> changes = detail::raw_items(mutations);
+        return start(shape, function, conditions.data(), conditions.size(), changes.data(), changes.size());
+    }
     static txn take_txn(detail::result_ptr result) { return txn(ferrite_result_take_txn(result.get())); }
     template <class T>
     call<T> start(T (*shape)(detail::result_ptr), auto function, auto... arguments) const {
         return detail::start(shape, function, handle_.get(), arguments...);
     }
+
+    detail::unique<ferrite_txns, ferrite_txns_free> handle_;
 };
 
 /// Connects through comma-separated addresses of PD or of entry ports, or with the path of a profile. Options are a
-/// comma-separated list of `name=value`, such as `deadline=2s,keyspace=shop`; see ferrite_txns_connect().
+/// comma-separated list of `name=value`, such as `deadline=2s,keyspace=shop`; see ferrite_open().
 inline call<database> open(const std::string& endpoints = "127.0.0.1:2379", const std::string& options = {}) {
     auto take = [](detail::result_ptr result) { return database(ferrite_result_take_txns(result.get())); };
     return detail::start<database>(take, ferrite_open, endpoints.c_str(), options.c_str());

@@ -1,4 +1,4 @@
-// Leases, locks and elections. Programs include <ferrite/client.hpp>.
+// Leases, locks and elections. Programs include <ferrite/database.hpp>.
 #ifndef FERRITE_LEASE_HPP
 #define FERRITE_LEASE_HPP
 
@@ -6,7 +6,7 @@
 
 namespace ferrite {
 
-/// A lock from txn_client::lock(). It renews itself until it is released or lost. Destroying it releases it in the background, so
+/// A lock from database::lock(). It renews itself until it is released or lost. Destroying it releases it in the background, so
 /// call release() before the process exits. May be used from any thread.
 class lease {
 public:
@@ -14,7 +14,7 @@ public:
 
     /// The fencing token, which is greater than that of every earlier holder.
     std::uint64_t token() const { return ferrite_lease_token(handle_.get()); }
-    /// A check for txn_client::apply() that holds only while the lease is held.
+    /// A check for database::apply() that holds only while the lease is held.
     check guard() const {
         ferrite_check raw = ferrite_lease_guard(handle_.get());
         return check::value(bytes_view(raw.key), bytes_view(raw.value));

@@ -1,4 +1,4 @@
-// The values that calls return, scans and watches. Programs include <ferrite/client.hpp>.
+// The values that calls return, scans and watches. Programs include <ferrite/database.hpp>.
 #ifndef FERRITE_VALUES_HPP
 #define FERRITE_VALUES_HPP
 
@@ -61,29 +61,6 @@ private:
     std::span<const ferrite_pair> pairs_;
 };
 
-/// A copy of a key, its value and the value's metadata.
-struct entry {
-    std::string key;
-    std::string value;
-    /// When the value was committed; 0 for a transaction's own write.
-    std::uint64_t commit_ts;
-    std::optional<std::chrono::sys_seconds> expires_at;
-
-    explicit entry(const ferrite_entry& raw)
-        : key(bytes_view(raw.key).str()), value(bytes_view(raw.value).str()), commit_ts(raw.commit_ts) {
-        if (raw.expires_at != 0) {
-            expires_at = std::chrono::sys_seconds(std::chrono::seconds(raw.expires_at));
-        }
-    }
-};
-
-using time_ms = std::chrono::sys_time<std::chrono::milliseconds>;
-
-/// An entry with its exact expiry. entry::expires_at is rounded up to a whole second.
-struct exact_entry : entry {
-    std::optional<time_ms> expires_at_ms;
-};
-
 /// The outcome of a compare-and-swap.
 struct swapped {
     bool done;
@@ -134,29 +111,6 @@ inline std::optional<entry> optional_entry(result_ptr result) {
     return entry(*first);
 }
 
-inline std::optional<time_ms> expiry_ms(const ferrite_result* result, std::size_t at) {
-    if (std::uint64_t time = ferrite_result_expires_at_ms(result, at)) {
-        return time_ms(std::chrono::milliseconds(time));
-    }
-    return std::nullopt;
-}
-
-inline std::vector<exact_entry> all_exact_entries(result_ptr result) {
-    std::size_t count = 0;
-    const ferrite_entry* first = ferrite_result_entries(result.get(), &count);
-    std::vector<exact_entry> entries;
-    entries.reserve(count);
-    for (std::size_t at = 0; at < count; at++) {
-        entries.push_back({entry(first[at]), expiry_ms(result.get(), at)});
-    }
-    return entries;
-}
-
-inline std::optional<exact_entry> optional_exact_entry(result_ptr result) {
-    std::vector<exact_entry> entries = all_exact_entries(std::move(result));
-    return entries.empty() ? std::nullopt : std::optional(std::move(entries.front()));
-}
-
 inline swapped swap(result_ptr result) {
     bool done = ferrite_result_swapped(result.get());
     return {done, optional_value(std::move(result))};
@@ -180,10 +134,6 @@ constexpr std::uint64_t life(std::optional<std::chrono::milliseconds> ttl) {
 }
 
 /// Likewise converts an expiry.
-constexpr std::uint64_t unix_seconds(std::optional<std::chrono::sys_seconds> time) {
-    return time ? static_cast<std::uint64_t>(std::max<std::chrono::seconds::rep>(1, time->time_since_epoch().count())) : 0;
-}
-
 constexpr std::uint64_t unix_millis(std::optional<time_ms> time) { return time ? life(time->time_since_epoch()) : 0; }
 
 inline ferrite_checksum checksum(result_ptr result) {
@@ -225,18 +175,19 @@ inline std::vector<ferrite_pair> raw(std::span<const pair_view> pairs) {
 struct range {
     bytes_view start{};
     bytes_view end{};
-    /// The maximum number of pairs; 0 for all.
-    std::uint64_t limit = 0;
+    /// The maximum number of pairs.
+    std::optional<std::uint64_t> limit{};
     bool reverse = false;
     /// Returns keys with empty values.
     bool keys_only = false;
 
-    ferrite_range raw() const { return {start.raw(), end.raw(), limit, reverse, keys_only}; }
+    /// The result points into this object.
+    ferrite_range raw() const { return {start.raw(), end.raw(), limit ? &*limit : nullptr, reverse, keys_only}; }
 };
 
 /// The options of a prefix scan; see `range`.
 struct scan_options {
-    std::uint64_t limit = 0;
+    std::optional<std::uint64_t> limit{};
     bool reverse = false;
     bool keys_only = false;
 };
@@ -292,7 +243,6 @@ public:
 
 /// A scan of entries.
 using entry_scan = basic_scan<std::vector<entry>, detail::all_entries>;
-using exact_entry_scan = basic_scan<std::vector<exact_entry>, detail::all_exact_entries>;
 
 /// The kind of a change.
 enum class change_kind : std::uint8_t {
@@ -314,20 +264,21 @@ struct change_view {
     bytes_view value;
     /// Set if the watch has the option `old-values` and the key had a value.
     std::optional<bytes_view> old_value;
+    /// When the change was committed; in a snapshot, when the value was.
     std::uint64_t commit_ts;
     /// Identifies the transaction.
     std::uint64_t start_ts;
     /// When the value expires.
-    std::optional<std::chrono::sys_seconds> expires_at;
+    std::optional<time_ms> expires_at;
+    /// Whether this is the delete of a key that had expired.
+    bool is_expiry;
 
     explicit change_view(const ferrite_change& change)
         : kind(static_cast<change_kind>(change.kind)), key(change.key), end_key(change.end_key), value(change.value),
-          commit_ts(change.commit_ts), start_ts(change.start_ts) {
+          commit_ts(change.commit_ts), start_ts(change.start_ts), expires_at(detail::expiry_of(change.expires_at_ms)),
+          is_expiry(change.is_expiry) {
         if (change.has_old_value) {
             old_value = bytes_view(change.old_value);
-        }
-        if (change.expires_at != 0) {
-            expires_at = std::chrono::sys_seconds(std::chrono::seconds(change.expires_at));
         }
     }
 };
@@ -339,39 +290,38 @@ public:
         std::size_t count = 0;
         const ferrite_change* first = ferrite_result_changes(result_.get(), &count);
         changes_ = std::vector<change_view>(first, first + count);
-        ferrite_result_number(result_.get(), &checkpoint_);
+        ferrite_result_number(result_.get(), &checkpoint_ts_);
     }
 
-    /// Every change up to this timestamp has been delivered. Pass it as the option `after` to resume.
-    std::uint64_t checkpoint() const { return checkpoint_; }
-    /// Whether these are initial values. The checkpoint is 0 in all such batches but the last.
+    /// Pass it as the option `after` to resume. Of the batches of a snapshot, only the last has one.
+    std::optional<std::string> checkpoint() const { return detail::optional_text(ferrite_result_checkpoint(result_.get())); }
+    /// Every change up to this timestamp has been delivered. It is 0 if there is no checkpoint.
+    std::uint64_t checkpoint_ts() const { return checkpoint_ts_; }
+    /// Whether these are initial values.
     bool is_snapshot() const { return ferrite_result_is_snapshot(result_.get()); }
     std::size_t size() const { return changes_.size(); }
     bool empty() const { return changes_.empty(); }
     const change_view& operator[](std::size_t at) const { return changes_[at]; }
-    /// Whether the change at `at` is the delete of a key that had expired.
-    bool is_expiry(std::size_t at) const { return ferrite_result_is_expiry(result_.get(), at); }
-    /// When the value of the change at `at` was committed. It differs from the change's `commit_ts` only in initial values.
-    std::uint64_t value_ts(std::size_t at) const { return ferrite_result_value_ts(result_.get(), at); }
-    /// The exact expiry of the change at `at`.
-    std::optional<time_ms> expires_at_ms(std::size_t at) const { return detail::expiry_ms(result_.get(), at); }
     auto begin() const { return changes_.begin(); }
     auto end() const { return changes_.end(); }
 
 private:
     detail::result_ptr result_;
     std::vector<change_view> changes_;
-    std::uint64_t checkpoint_ = 0;
+    std::uint64_t checkpoint_ts_ = 0;
 };
 
 /// The changes of a range, without gaps or duplicates. Destroying it or closing its client ends the watch, and fails a
 /// pending read with kind::closed.
 class watch {
 public:
-    explicit watch(ferrite_watch* handle) : handle_(handle) {}
+    explicit watch(ferrite_result* opened)
+        : start_(detail::optional_text(ferrite_result_checkpoint(opened))), handle_(ferrite_result_take_watch(opened)) {}
 
-    /// The checkpoint before the first batch: the start timestamp, or 0 if a snapshot comes first.
-    std::uint64_t start() const { return ferrite_watch_start(handle_.get()); }
+    /// The checkpoint before the first batch, unless a snapshot comes first.
+    const std::optional<std::string>& start() const { return start_; }
+    /// The timestamp of start(), or 0.
+    std::uint64_t start_ts() const { return ferrite_watch_start(handle_.get()); }
 
     /// Waits for the next batch, without a deadline. Cancelling or destroying the call loses nothing.
     /// Any error but kind::cancelled ends the watch.
@@ -395,42 +345,14 @@ public:
     }
 
 private:
+    std::optional<std::string> start_;
     detail::unique<ferrite_watch, ferrite_watch_free> handle_;
     std::shared_ptr<detail::orphans> orphans_ = std::make_shared<detail::orphans>();
 };
 
 namespace detail {
 
-/// The ways to start a watch, which both clients offer. Options are a comma-separated list of `name=value`, such as `snapshot`
-/// or `after=CHECKPOINT`; see ferrite_txns_watch() in ferrite_client.h.
-template <class Client>
-class watchable {
-public:
-    /// Watches the keys from `start` inclusive to `end` exclusive (empty: no bound).
-    call<ferrite::watch> watch(bytes_view start, bytes_view end, const std::string& options = {}) const {
-        return call<ferrite::watch>::begin(
-            [](result_ptr result) { return ferrite::watch(ferrite_result_take_watch(result.get())); },
-            [&](auto... to) { static_cast<const Client*>(this)->start_watch(start.raw(), end.raw(), options.c_str(), to...); });
-    }
-    call<ferrite::watch> watch_prefix(bytes_view prefix, const std::string& options = {}) const {
-        return watch(prefix, {}, "match=prefix," + options);
-    }
-    call<ferrite::watch> watch_key(bytes_view key, const std::string& options = {}) const {
-        return watch(key, {}, "match=key," + options);
-    }
-};
-
-/// Adds prefix scans to a class that has scan().
-template <class Source>
-class scannable {
-public:
-    /// Creates a scan of the keys that start with `prefix`.
-    ferrite::scan scan_prefix(bytes_view prefix, scan_options options = {}) const {
-        std::vector<std::uint8_t> buffer(prefix.size());
-        bytes_view end(ferrite_prefix_range(prefix.raw(), buffer.data()).end);
-        return static_cast<const Source*>(this)->scan({prefix, end, options.limit, options.reverse, options.keys_only});
-    }
-};
+inline watch take_watch(result_ptr result) { return watch(result.get()); }
 
 }  // namespace detail
 

@@ -4,9 +4,14 @@
         await db.put(("user", 42), "ada", ttl=3600)
 """
 
+from ..leases import AwaitedLock as Lock
 from ..results import Applied, Change, ChangeBatch, Entry
+from ..watch import AwaitedWatch as Watch
 from .database import Database, open
 from .transaction import Transaction
-from .views import Lock, Reader, Scan, StaleReader, Watch
+from .views import Reader, Scan, Snapshot, StaleReader
 
-__all__ = ["Applied", "Change", "ChangeBatch", "Database", "Entry", "Lock", "Reader", "Scan", "StaleReader", "Transaction", "Watch", "open"]
+__all__ = [
+    "Applied", "Change", "ChangeBatch", "Database", "Entry", "Lock", "Reader", "Scan", "Snapshot", "StaleReader", "Transaction",
+    "Watch", "open",
+]

@@ -1,28 +1,24 @@
-"""Transactions, and the attempts of :meth:`Database.run`.
-
-The library enforces the commit rule. This module reports the two things that only Python can see: a write that raised or was
-cancelled here, and a call whose result has not reached the program.
-"""
+"""Transactions, and the attempts of :meth:`Database.run`."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
 import inspect
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping
 from datetime import timedelta
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 
 from .. import codec
 from .._native import Txn
 from ..calls import Call
 from ..codec import Key, Value
-from ..errors import ConfigurationError, FerriteError
-from ..results import V, decode_value
+from ..errors import FerriteError
+from ..leases import Lease
+from ..results import V, decode_value, decode_values
+from ..runs import Activity, in_function
 from .coroutines import Observed
-from .views import Lock, Reader, Scan, tracked
-
-T = TypeVar("T")
+from .views import Reader, Scan, tracked
 
 
 class Transaction(Reader[V]):
@@ -34,13 +30,29 @@ class Transaction(Reader[V]):
     def __init__(self, native: Txn, decode: Callable[[bytes], V]) -> None:
         super().__init__(lambda: native, decode)
         self._native = native
-        self._calls_in_flight = 0
+        self._activity = Activity(native)
         self._has_ended = False
+
+    @tracked()
+    async def start_ts(self) -> int:
+        """Returns the start timestamp, and takes the snapshot now if nothing has been read yet."""
+        return await Call(self._native.start_ts())
 
     @tracked(is_write=True)
     async def get_for_update(self, key: Key) -> V | None:
         """Locks ``key`` and reads it. A pessimistic transaction reads the latest value."""
         return decode_value(await Call(self._native.get_for_update(codec.encode_key(key))), self._decode)
+
+    @tracked(is_write=True)
+    async def get_many_for_update(self, keys: Iterable[Key]) -> list[V | None]:
+        """Like :meth:`get_for_update` for several keys. Returns their values in the same order."""
+        encoded = codec.encode_keys(keys)
+        return decode_values(encoded, await Call(self._native.batch_get_for_update(encoded)), self._decode)
+
+    @tracked(is_write=True)
+    async def lock_keys(self, keys: Iterable[Key]) -> None:
+        """Protects ``keys`` from concurrent writes, without reading them."""
+        await Call(self._native.lock_keys(codec.encode_keys(keys)))
 
     @tracked(is_write=True)
     async def put(
@@ -53,8 +65,18 @@ class Transaction(Reader[V]):
         keep_ttl: bool = False,
     ) -> None:
         """Sets ``key``. It takes at most one of the options of :meth:`Database.put`."""
-        times = None, None, codec.ttl_ms(ttl), codec.expires_at_ms(expires_at)
-        await Call(self._native.put(codec.encode_key(key), codec.encode_value(value), times, keep_ttl))
+        expiry = codec.encode_expiry(ttl, expires_at, keep_ttl)
+        await Call(self._native.put(codec.encode_key(key), codec.encode_value(value), expiry))
+
+    @tracked(is_write=True)
+    async def put_many(self, pairs: Mapping[Any, Value] | Iterable[tuple[Key, Value]]) -> None:
+        """Sets all pairs. A pessimistic transaction locks their keys at once."""
+        await Call(self._native.batch_put(codec.encode_pairs(pairs)))
+
+    @tracked(is_write=True)
+    async def insert(self, key: Key, value: Value) -> None:
+        """Sets a key that must not exist. Otherwise this call, or an optimistic transaction's commit, raises ExistsError."""
+        await Call(self._native.insert(codec.encode_key(key), codec.encode_value(value)))
 
     @tracked(is_write=True)
     async def delete(self, key: Key) -> None:
@@ -67,9 +89,9 @@ class Transaction(Reader[V]):
         return await Call(self._native.delete_range(*codec.encode_deleted_range(prefix, start, end)))
 
     @tracked(is_write=True)
-    async def guard(self, lock: Lock) -> None:
+    async def guard(self, lock: Lease) -> None:
         """Lets the transaction commit only while ``lock`` is held. Otherwise the commit raises LeaseLostError."""
-        await Call(self._native.guard(lock._own_lease()._native))
+        await Call(self._native.guard(lock._own()))
 
     @tracked()
     async def savepoint(self) -> int:
@@ -84,9 +106,9 @@ class Transaction(Reader[V]):
     async def commit(self) -> int | None:
         """Commits a transaction of :meth:`Database.begin`. Returns the commit timestamp, or None if it wrote nothing.
 
-        A commit that has started continues if its task is cancelled, and its outcome is then unknown."""
+        A commit that has started continues if it is interrupted, and its outcome is then unknown."""
         self._has_ended = True
-        self._report_calls_in_flight()
+        self._activity.before_commit()
         try:
             return await Call(self._native.commit())
         except asyncio.CancelledError:
@@ -113,42 +135,32 @@ class Transaction(Reader[V]):
         with contextlib.suppress(FerriteError):
             await Call(self._native.rollback())
 
-    def _track(self, create: Callable[[], Coroutine[Any, Any, T]], is_write: bool) -> Coroutine[Any, Any, T]:
-        def on_end(error: BaseException | None) -> None:
-            self._calls_in_flight -= 1
-            # The library has recorded its own errors, except those about arguments.
-            is_recorded = isinstance(error, FerriteError) and not isinstance(error, ConfigurationError)
-            if is_write and error is not None and not is_recorded:
-                self._native.fail_write(type(error).__name__)
-
-        self._calls_in_flight += 1
+    def _track[T](self, create: Callable[[], Coroutine[Any, Any, T]], is_write: bool) -> Coroutine[Any, Any, T]:
+        on_end = self._activity.begin(is_write)
         try:
             return Observed(create(), on_end)
         except TypeError as error:
             on_end(error)
             raise
 
-    def _report_calls_in_flight(self) -> None:
-        if self._calls_in_flight:
-            self._native.fail_in_flight()
-        else:
-            self._native.report_idle()
 
-
-async def run_attempts(attempt: Txn, function: Callable[[Transaction[V]], Awaitable[T]], decode: Callable[[bytes], V]) -> T:
+async def run_attempts[T, V: str | bytes](
+    attempt: Txn, function: Callable[[Transaction[V]], Awaitable[T]], decode: Callable[[bytes], V]
+) -> T:
     """Calls ``function`` until an attempt commits. If the library decides to retry, the end of an attempt returns the next one."""
     following: Txn | int | None
     try:
         while True:
             txn = Transaction(attempt, decode)
             try:
-                result = await _finished(function(txn))
+                with in_function():
+                    result = await _finished(function(txn))
             except Exception:
                 following = await Call(attempt.abort_attempt())
                 if not isinstance(following, Txn):
                     raise
             else:
-                txn._report_calls_in_flight()
+                txn._activity.before_commit()
                 following = await Call(attempt.commit_attempt())
                 if not isinstance(following, Txn):
                     return result
@@ -160,7 +172,7 @@ async def run_attempts(attempt: Txn, function: Callable[[Transaction[V]], Awaita
         raise
 
 
-async def _finished(work: Awaitable[T]) -> T:
+async def _finished[T](work: Awaitable[T]) -> T:
     """Awaits a transaction's function. Rejects a result whose work would happen only after the commit, or never."""
     if not inspect.isawaitable(work):
         raise TypeError(f"the function of run() returned {type(work).__name__}: it must be an `async def` without `yield`")

@@ -2,7 +2,7 @@ package io.ferrite.client;
 
 import java.util.List;
 
-/** The result of {@link Database#apply}. */
+/** The result of {@link Database#tryApply}. */
 public sealed interface Applied {
     /** Returns whether all checks held. */
     default boolean isCommitted() {

@@ -2,17 +2,19 @@ package io.ferrite.client;
 
 import java.nio.ByteBuffer;
 import java.nio.ByteOrder;
-import java.nio.charset.StandardCharsets;
 import java.util.Collection;
 import java.util.List;
+import java.util.Queue;
+import java.util.concurrent.ConcurrentLinkedQueue;
 
 /**
- * The encoded arguments of a call. Each thread has one direct buffer, which the library reads without a copy on the heap. A
- * thread must submit its arguments before it begins the next ones.
+ * The encoded arguments of a call. They are in a direct buffer, which the library reads without a copy on the heap. Each platform
+ * thread has one, and must submit its arguments before it begins the next ones. Virtual threads are too many for that, and borrow one.
  */
 final class Args {
     private static final int KEPT_BYTES = 1 << 20;
     private static final ThreadLocal<Args> OWN = ThreadLocal.withInitial(Args::new);
+    private static final Queue<Args> SPARE = new ConcurrentLinkedQueue<>();
 
     private ByteBuffer buffer = direct(4096);
 
@@ -22,7 +24,15 @@ final class Args {
 
     /** Clears and returns this thread's arguments. */
     static Args begin() {
-        return OWN.get().clear();
+        Args args = Thread.currentThread().isVirtual() ? SPARE.poll() : OWN.get();
+        return args == null ? new Args() : args.clear();
+    }
+
+    /** Returns borrowed arguments once the library has read them. */
+    void release() {
+        if (Thread.currentThread().isVirtual()) {
+            SPARE.add(clear());
+        }
     }
 
     /** Clears the arguments, even if there is no memory to replace a large buffer with a small one. */
@@ -53,7 +63,7 @@ final class Args {
     }
 
     Args text(String text) {
-        return bytes(text.getBytes(StandardCharsets.UTF_8));
+        return bytes(Codec.utf8(text));
     }
 
     Args flag(boolean flag) {
@@ -110,7 +120,7 @@ final class Args {
     }
 
     Args expiry(Expiry expiry) {
-        return u8(expiry.unit().ordinal()).u64(expiry.number());
+        return u8(expiry.type().ordinal()).u64(expiry.millis());
     }
 
     /** Encodes a range. A null start or end is unbounded. */

@@ -2,8 +2,11 @@ package io.ferrite.client;
 
 import java.util.ArrayList;
 import java.util.List;
+import java.util.Set;
 import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.CompletionException;
 import java.util.concurrent.ConcurrentHashMap;
+import java.util.concurrent.ExecutionException;
 import java.util.concurrent.Future;
 import java.util.concurrent.atomic.AtomicLong;
 import java.util.function.Function;
@@ -36,27 +39,33 @@ final class Calls {
         Call<T> call = new Call<>(id, owner, owner != null && owner.isWrite(operation), shape);
         UNDER_WAY.put(id, call);
         if (call.pending != null) {
-            call.pending.add(call, operation);
+            call.pending.add(call);
         }
         if (isCompletionThread() && !isQuick) {
             Together.add(handle, operation, args, call);
             return call;
         }
-        if (owner instanceof Transaction && owner.isBatched) {
+        if (call.pending != null && owner.isBatched) {
             // A transaction's calls must reach the library in the order in which they were started.
             handOver();
         }
+        submit(handle, operation, id, args);
+        return call;
+    }
+
+    private static void submit(long handle, int operation, long id, Args args) {
         byte[] ended = Native.submit(handle, (byte) operation, id, args.buffer(), args.length());
+        args.release();
         if (ended != null) {
             finish(new Frame(ended));
         }
-        return call;
     }
 
     /** Runs an operation that never waits and whose result is not needed. */
     static void now(long handle, int operation, Args args) {
         handOver();
         Native.submit(handle, (byte) operation, 0, args.buffer(), args.length());
+        args.release();
     }
 
     static boolean isCompletionThread() {
@@ -74,9 +83,48 @@ final class Calls {
     static <T> T run(long handle, int operation, Args args, Function<Object, T> shape) throws FerriteException {
         // This call may depend on calls that are not submitted yet.
         handOver();
-        Frame frame = new Frame(Native.call(handle, (byte) operation, args.buffer(), args.length(), Native.isInterrupted()));
+        boolean isCancelled = Native.isInterrupted() && !isCleanup(operation);
+        if (Thread.currentThread().isVirtual() && !isCancelled) {
+            return park(handle, operation, args, shape);
+        }
+        Frame frame = new Frame(Native.call(handle, (byte) operation, args.buffer(), args.length(), isCancelled));
+        args.release();
         frame.enter();
         return shape.apply(frame.reply());
+    }
+
+    /** Like {@link #run}, for a virtual thread, which would keep its carrier if it waited in native code. */
+    private static <T> T park(long handle, int operation, Args args, Function<Object, T> shape) throws FerriteException {
+        Call<T> call = new Call<>(LAST.incrementAndGet(), null, false, shape);
+        UNDER_WAY.put(call.id, call);
+        submit(handle, operation, call.id, args);
+        try {
+            call.get();
+        } catch (InterruptedException _) {
+            Thread.currentThread().interrupt();
+            if (!isCleanup(operation)) {
+                // The call still ends with one frame, so a result that came first is not lost.
+                Native.cancel(call.id);
+            }
+        } catch (ExecutionException _) {
+            // The join reports it.
+        }
+        try {
+            return call.join();
+        } catch (CompletionException error) {
+            // The trace would show the completion thread.
+            Throwable cause = error.getCause().fillInStackTrace();
+            switch (cause) {
+                case FerriteException failure -> throw failure;
+                case RuntimeException unchecked -> throw unchecked;
+                default -> throw (Error) cause;
+            }
+        }
+    }
+
+    /** Interrupted threads need these operations too. */
+    private static boolean isCleanup(int operation) {
+        return operation == Op.ROLLBACK || operation == Op.RELEASE;
     }
 
     private static void complete() {
@@ -154,7 +202,7 @@ final class Calls {
         private final long id;
         /** Keeps the garbage collector from freeing the handle before the call is submitted. */
         private final Held owner;
-        private final Pending pending;
+        private final Set<Future<?>> pending;
         private final boolean isWrite;
         private final Function<Object, T> shape;
         private volatile boolean isStopped;
@@ -176,9 +224,6 @@ final class Calls {
         }
 
         void fail(Throwable error) {
-            if (error instanceof FerriteException failure && owner != null) {
-                failure.setSource(owner.handle);
-            }
             super.completeExceptionally(error);
         }
 

@@ -4,6 +4,7 @@ import java.nio.ByteBuffer;
 import java.nio.charset.CharacterCodingException;
 import java.nio.charset.StandardCharsets;
 import java.util.Arrays;
+import java.util.Collection;
 import java.util.List;
 
 /** Converts a program's keys and values to the bytes that the cluster stores, and back. */
@@ -12,6 +13,10 @@ final class Codec {
 
     static byte[] key(Object key) {
         return key instanceof List<?> tuple ? Tuple.pack(tuple.toArray()) : bytes(key, "a key must be a String, a byte[] or a List");
+    }
+
+    static List<byte[]> keys(Collection<?> keys) {
+        return keys.stream().map(Codec::key).toList();
     }
 
     /** Like {@link #key}, but null stays null. */

@@ -6,7 +6,9 @@ import java.util.Deque;
 import java.util.Iterator;
 import java.util.List;
 import java.util.NoSuchElementException;
+import java.util.Set;
 import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.Future;
 import java.util.function.Function;
 
 /**
@@ -41,7 +43,7 @@ public abstract sealed class Cursor<T> extends Held implements Iterator<T> permi
     }
 
     @Override
-    Pending pending() {
+    Set<Future<?>> pending() {
         return source.pending();
     }
 

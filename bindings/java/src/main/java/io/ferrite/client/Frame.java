@@ -37,17 +37,7 @@ final class Frame {
     Object reply() throws FerriteException {
         int status = bytes.get();
         if (status != 0) {
-            String message = text();
-            String hint = text();
-            boolean retryable = bytes.get() != 0;
-            byte[] key = optional();
-            long receipt = bytes.getLong();
-            String token = bytes.get() == 0 ? null : text();
-            String reason = bytes.get() == 0 ? null : text();
-            if (ConflictException.REASON.equals(reason)) {
-                throw new ConflictException(Kind.of(status), message, hint, retryable, key, receipt);
-            }
-            throw new FerriteException(Kind.of(status), message, hint, retryable, key, receipt, token, reason);
+            throw failure(Kind.of(status));
         }
         int kind = bytes.get();
         switch (kind) {
@@ -80,7 +70,7 @@ final class Frame {
             case 7:
                 return new Opened(bytes.getLong());
             case 8:
-                return new Watching(bytes.getLong(), bytes.getLong());
+                return new Watching(bytes.getLong(), optionalText(), bytes.getLong());
             case 9:
                 return batch();
             case 10:
@@ -98,25 +88,36 @@ final class Frame {
         }
     }
 
+    private FerriteException failure(Kind kind) {
+        String message = text();
+        String hint = text();
+        boolean retryable = bytes.get() != 0;
+        byte[] key = optional();
+        String token = optionalText();
+        String reason = optionalText();
+        return switch (kind) {
+            case CONFLICT -> new ConflictException(message, hint, retryable, key);
+            case CHECK_FAILED -> new CheckFailedException(message, hint, key, reason, failedCheck());
+            default -> new FerriteException(kind, message, hint, retryable, key, token, reason);
+        };
+    }
+
     private ChangeBatch batch() {
-        long checkpoint = bytes.getLong();
+        String checkpoint = optionalText();
+        long checkpointTs = bytes.getLong();
         boolean snapshot = bytes.get() != 0;
         int count = bytes.getInt();
         Change.Kind[] kinds = Change.Kind.values();
-        ChangeBatch.Changes changes = new ChangeBatch.Changes();
+        List<Change> changes = new ArrayList<>(count);
         for (int at = 0; at < count; at++) {
-            changes.append(change(kinds[bytes.get()]), bytes.getLong());
+            changes.add(new Change(
+                    kinds[bytes.get()], take(), take(), take(), optional(), bytes.getLong(), bytes.getLong(), expiry(), bytes.get() != 0));
         }
-        return new ChangeBatch(changes, checkpoint, snapshot);
+        return new ChangeBatch(changes, checkpoint, checkpointTs, snapshot);
     }
 
-    private Change change(Change.Kind kind) {
-        Change change = new Change(kind, take(), take(), take(), optional(), bytes.getLong(), bytes.getLong(), expiry());
-        if (bytes.get() == 0) {
-            return change;
-        }
-        return new Change(
-                kind, change.key(), change.endKey(), Change.EXPIRED, change.oldValue(), change.commitTs(), change.startTs(), null);
+    private Applied.CheckFailed failedCheck() {
+        return new Applied.CheckFailed(bytes.getInt(), Shape.ENTRY.apply(entries()));
     }
 
     private List<Entry> entries() {
@@ -130,7 +131,7 @@ final class Frame {
 
     private Applied applied() {
         if (bytes.get() == 0) {
-            return new Applied.CheckFailed(bytes.getInt(), Shape.ENTRY.apply(entries()));
+            return failedCheck();
         }
         long commitTs = bytes.getLong();
         int count = bytes.getInt();
@@ -142,14 +143,9 @@ final class Frame {
     }
 
     private Instant expiry() {
-        long seconds = bytes.getLong();
         long millis = bytes.getLong();
-        if (millis > 0) {
-            return Instant.ofEpochMilli(millis);
-        }
-        // An expiry can be further away than an Instant can express.
-        long max = Instant.MAX.getEpochSecond();
-        return seconds == 0 ? null : Instant.ofEpochSecond(seconds < 0 ? max : Math.min(seconds, max));
+        // The number is unsigned.
+        return millis == 0 ? null : Instant.ofEpochMilli(millis < 0 ? Long.MAX_VALUE : millis);
     }
 
     private byte[] take() {
@@ -166,6 +162,10 @@ final class Frame {
         return new String(take(), StandardCharsets.UTF_8);
     }
 
+    private String optionalText() {
+        return bytes.get() == 0 ? null : text();
+    }
+
     /** The handle of a client or transaction. */
     record Opened(long handle) {}
 
@@ -173,5 +173,5 @@ final class Frame {
     record Acquired(long handle, long token, byte[] key, byte[] stored) {}
 
     /** The handle of a watch, and its first checkpoint. */
-    record Watching(long handle, long checkpoint) {}
+    record Watching(long handle, String checkpoint, long checkpointTs) {}
 }

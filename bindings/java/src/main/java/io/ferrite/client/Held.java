@@ -1,11 +1,13 @@
 package io.ferrite.client;
 
 import java.lang.ref.Cleaner;
+import java.util.Set;
 import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.Future;
 import java.util.function.Function;
 
 /** The owner of a native handle. {@link #close} or the garbage collector frees the handle. */
-abstract class Held implements AutoCloseable {
+class Held implements AutoCloseable {
     private static final Cleaner CLEANER = Cleaner.create();
 
     final long handle;
@@ -44,8 +46,8 @@ abstract class Held implements AutoCloseable {
         return false;
     }
 
-    /** Returns the pending calls of the transaction that this handle acts on, or null if there is none. */
-    Pending pending() {
+    /** Returns the unfinished futures of the transaction that this handle acts on, or null if there is none. */
+    Set<Future<?>> pending() {
         return null;
     }
 

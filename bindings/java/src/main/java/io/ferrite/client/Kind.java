@@ -6,7 +6,7 @@ public enum Kind {
     RETRYABLE,
     /** The deadline expired. The call had no effect, or is safe to repeat. */
     DEADLINE,
-    /** Write conflict: another transaction wrote one of this transaction's keys. */
+    /** The transaction lost a race against another; see {@link ConflictException}. */
     CONFLICT,
     /** Another transaction holds a lock, and the call did not wait for its release. */
     LOCKED,
@@ -33,7 +33,9 @@ public enum Kind {
     /** The changes after a watch's checkpoint are no longer kept. */
     TOO_OLD,
     /** A lease was lost before the commit that it guards, or before it was closed. */
-    LEASE_LOST;
+    LEASE_LOST,
+    /** A check of {@link Database#apply} failed. */
+    CHECK_FAILED;
 
     private static final Kind[] ALL = values();
 

@@ -5,10 +5,10 @@ import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.ConcurrentHashMap;
 
 /**
- * A lock from {@link TxnClient#lock}; may be used from any thread. It renews itself until it is released, closed or lost.
+ * A lock from {@link Database#lock}; may be used from any thread. It renews itself until it is released, closed or lost.
  *
  * <p>A process can pause at any moment, and so act after its lease has passed to another. Protect writes to the cluster with
- * {@link #guard} or {@link Transaction#guard}, and those to other systems with {@link #token}.
+ * {@link #guard} or {@link Txn#guard}, and those to other systems with {@link #token}.
  */
 public final class Lease implements AutoCloseable {
     /** The garbage collector must not free a lock while the program relies on it. It frees the handle after the release. */
@@ -39,7 +39,7 @@ public final class Lease implements AutoCloseable {
         return acquired.token();
     }
 
-    /** Returns a check for {@link TxnClient#apply} that holds only while the lease is held. */
+    /** Returns a check for {@link Database#apply} that holds only while the lease is held. */
     public Check guard() {
         return Check.value(acquired.key(), acquired.stored());
     }
@@ -81,10 +81,10 @@ public final class Lease implements AutoCloseable {
             return;
         }
         String hint = "another holder may have run at the same time: check the work that was not guarded";
-        throw new FerriteException(Kind.LEASE_LOST, "the lease was lost", hint, false, acquired.key(), 0, null, null);
+        throw new FerriteException(Kind.LEASE_LOST, "the lease was lost", hint, false, acquired.key(), null, null);
     }
 
-    /** Returns the arguments of {@link Transaction#guard}. */
+    /** Returns the arguments of {@link Txn#guard}. */
     Args args() {
         return Args.begin().bytes(acquired.key()).bytes(acquired.stored());
     }

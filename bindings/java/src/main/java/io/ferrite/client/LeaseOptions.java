@@ -2,7 +2,7 @@ package io.ferrite.client;
 
 import java.time.Duration;
 
-/** The options of {@link TxnClient#lock}. */
+/** The options of {@link Database#lock}. */
 public final class LeaseOptions {
     private final Options options;
     private byte[] value = {};
@@ -22,7 +22,7 @@ public final class LeaseOptions {
         return this;
     }
 
-    /** What {@link TxnClient#holder} returns, such as the address of a leader. */
+    /** What {@link Database#holder} returns, such as the address of a leader. */
     public LeaseOptions value(byte[] value) {
         this.value = value.clone();
         return this;

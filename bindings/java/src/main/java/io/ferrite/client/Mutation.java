@@ -97,10 +97,7 @@ public final class Mutation {
         return max(Codec.key(key), limit);
     }
 
-    /**
-     * Returns this mutation with a TTL. It is exact in a {@link Database}, and a {@link TxnClient} rounds the expiry up to a whole
-     * second. A counter takes it only when it is created, and a delete cannot have one.
-     */
+    /** Returns this mutation with a TTL. A counter takes it only when it is created, and a delete cannot have one. */
     public Mutation withTtl(Duration ttl) {
         return new Mutation(type, key, value, operand, Expiry.after(ttl));
     }
@@ -108,20 +105,6 @@ public final class Mutation {
     /** Like {@link #withTtl}, with a point in time. Null means never. */
     public Mutation until(Instant expiresAt) {
         return new Mutation(type, key, value, operand, Expiry.at(expiresAt));
-    }
-
-    /** Like {@link #withTtl}, without rounding. */
-    public Mutation withTtlMs(long ttlMs) {
-        return new Mutation(type, key, value, operand, Expiry.afterMs(ttlMs));
-    }
-
-    /** Like {@link #until}, in milliseconds since the Unix epoch and without rounding. */
-    public Mutation untilMs(long expiresAtMs) {
-        return new Mutation(type, key, value, operand, Expiry.atMs(expiresAtMs));
-    }
-
-    Mutation exact() {
-        return new Mutation(type, key, value, operand, expiry.exact());
     }
 
     void encode(Args args) {

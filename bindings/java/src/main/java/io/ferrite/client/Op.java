@@ -3,7 +3,6 @@ package io.ferrite.client;
 /** The operation numbers; see bindings/core/src/packed/op.rs. */
 final class Op {
     static final int RAW_CONNECT = 1;
-    static final int TXNS_CONNECT = 2;
     static final int WITH_DEADLINE = 3;
     static final int GET = 4;
     static final int PUT = 5;
@@ -20,8 +19,6 @@ final class Op {
     static final int BEGIN = 16;
     static final int TIMESTAMP = 17;
     static final int SNAPSHOT = 18;
-    static final int GC = 19;
-    static final int RESOLVE_LOCKS = 20;
     static final int GET_FOR_UPDATE = 21;
     static final int BATCH_GET_FOR_UPDATE = 22;
     static final int INSERT = 23;
@@ -36,7 +33,6 @@ final class Op {
     static final int WATCH = 32;
     static final int NEXT_BATCH = 33;
     static final int CLOSE = 34;
-    static final int ACKNOWLEDGE = 35;
     static final int RUN = 37;
     static final int COMMIT_ATTEMPT = 38;
     static final int ABORT_ATTEMPT = 39;
@@ -46,8 +42,6 @@ final class Op {
     static final int GET_ENTRY = 43;
     static final int BATCH_GET_ENTRIES = 44;
     static final int SCAN_ENTRIES = 45;
-    static final int HOLD = 46;
-    static final int RESUME = 47;
     static final int LOCK = 48;
     static final int HOLDER = 49;
     static final int GUARD = 50;
@@ -59,6 +53,7 @@ final class Op {
     static final int FAIL_IN_FLIGHT = 56;
     static final int STALE_SNAPSHOT = 57;
     static final int STALE_TIME = 58;
+    static final int TRY_APPLY = 59;
 
     private Op() {}
 }

@@ -9,9 +9,9 @@ import java.util.stream.Collectors;
  * Options of a client or of a transaction. An invalid option fails with {@link Kind#CONFIGURATION}.
  *
  * <p>Client options: {@code deadline} (per call, default 5 s), {@code keyspace}, {@code keyspace-id}, {@code batch-commands},
- * {@code connections}, {@code retry-undetermined}, {@code answer-bytes-max}; for TLS {@code ca}, {@code cert} and {@code key},
+ * {@code connections}, {@code retry-undetermined}, {@code answer-bytes-max}, {@code serializable}; for TLS {@code ca}, {@code cert} and {@code key},
  * each the path of a PEM file or PEM text. Transaction options: {@code pessimistic}, {@code lock-wait}, {@code async-commit},
- * {@code one-phase}, {@code causal}, {@code deadline}, {@code serializable}. {@link TxnClient#run} also takes
+ * {@code one-phase}, {@code causal}, {@code deadline}, {@code serializable}. {@link Database#run} also takes
  * {@code lock-after}, and its {@code deadline} (default 30 s) applies to all attempts together.
  */
 public final class Options {
@@ -23,16 +23,11 @@ public final class Options {
     }
 
     /**
-     * A transaction that locks keys when they are written or read for update; use {@link Transaction#getForUpdate} to read keys
+     * A transaction that locks keys when they are written or read for update; use {@link Txn#getForUpdate} to read keys
      * that you will write.
      */
     public static Options pessimistic() {
         return new Options().with("pessimistic", true);
-    }
-
-    /** A transaction that commits only if all that it has read is unchanged, including scans and absent keys. */
-    public static Options serializable() {
-        return new Options().with("serializable", true);
     }
 
     public Options with(String name, Object value) {
@@ -58,7 +53,7 @@ public final class Options {
     }
 
     /**
-     * For {@link TxnClient#run}: after this many conflicts, an optimistic attempt first locks the keys of the earlier ones. The
+     * For {@link Database#run}: after this many conflicts, an optimistic attempt first locks the keys of the earlier ones. The
      * default is 3, and {@code with("lock-after", "never")} disables it.
      */
     public Options lockAfter(int conflicts) {

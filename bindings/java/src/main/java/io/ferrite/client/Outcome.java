@@ -1,7 +1,7 @@
 package io.ferrite.client;
 
 /**
- * The result of {@link TxnClient#outcome}.
+ * The result of {@link Database#outcome}.
  *
  * @param commitTs the commit timestamp, or 0 unless the state is {@link State#COMMITTED}
  */

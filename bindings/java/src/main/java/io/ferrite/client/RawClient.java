@@ -2,14 +2,16 @@ package io.ferrite.client;
 
 import java.time.Duration;
 import java.util.Collection;
+import java.util.List;
 import java.util.OptionalLong;
 import java.util.concurrent.CompletableFuture;
 
 /**
  * A raw (non-transactional) client; may be used from any thread. Each call has a blocking form, and a form that returns a future.
- * Cancelling the future cancels the request.
+ * Cancelling the future cancels the request. An interrupt cancels a blocking call with {@link Kind#CANCELLED}, and the thread stays
+ * interrupted.
  */
-public final class RawClient extends Reader {
+public final class RawClient extends Held {
     /** The result of {@link #ttl} for a key that does not expire. */
     public static final long FOREVER = Long.MAX_VALUE;
 
@@ -63,6 +65,31 @@ public final class RawClient extends Reader {
     /** Returns the client's metrics in the Prometheus text format. */
     public String metrics() throws FerriteException {
         return run(Op.METRICS, Args.begin(), Shape.TEXT);
+    }
+
+    /** Returns the value of a key, or null if it does not exist. */
+    public byte[] get(byte[] key) throws FerriteException {
+        return run(Op.GET, Args.begin().bytes(key), Shape.VALUE);
+    }
+
+    /** Returns the value of a key, or null if it does not exist. */
+    public CompletableFuture<byte[]> getAsync(byte[] key) {
+        return start(Op.GET, Args.begin().bytes(key), Shape.VALUE);
+    }
+
+    /** Returns the pairs of those keys that exist, in key order. */
+    public List<Pair> batchGet(Collection<byte[]> keys) throws FerriteException {
+        return run(Op.BATCH_GET, Args.begin().keys(keys), Shape.PAIRS);
+    }
+
+    /** Returns the pairs of those keys that exist, in key order. */
+    public CompletableFuture<List<Pair>> batchGetAsync(Collection<byte[]> keys) {
+        return start(Op.BATCH_GET, Args.begin().keys(keys), Shape.PAIRS);
+    }
+
+    /** Creates a scan of a range. It starts when its first page is read. */
+    public Scan scan(ScanOptions options) throws FerriteException {
+        return new Scan(run(Op.SCAN, options.args(), Shape.NUMBER), this);
     }
 
     /** Sets a key. */

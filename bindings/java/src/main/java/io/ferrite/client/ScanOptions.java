@@ -5,12 +5,18 @@ import java.util.List;
 
 /**
  * The range and options of a scan: from {@code start} inclusive to {@code end} exclusive (null: no bound), at most {@code limit}
- * pairs (0: all).
+ * pairs.
  */
 public record ScanOptions(byte[] start, byte[] end, long limit, boolean reverse, boolean keysOnly) {
+    public ScanOptions {
+        if (limit < 0) {
+            throw new IllegalArgumentException("the limit of a scan is negative");
+        }
+    }
+
     /** All pairs from {@code start} inclusive to {@code end} exclusive, in ascending order. */
     public static ScanOptions range(byte[] start, byte[] end) {
-        return new ScanOptions(start, end, 0, false, false);
+        return new ScanOptions(start, end, Long.MAX_VALUE, false, false);
     }
 
     /** All pairs whose keys start with {@code prefix}, in ascending order. */
@@ -61,7 +67,7 @@ public record ScanOptions(byte[] start, byte[] end, long limit, boolean reverse,
     }
 
     Args args() {
-        return Args.begin().range(start, end).u64(limit).flag(reverse).flag(keysOnly);
+        return Args.begin().range(start, end).u64(limit == Long.MAX_VALUE ? -1 : limit).flag(reverse).flag(keysOnly);
     }
 
     private byte[] clamp(byte[] key) {

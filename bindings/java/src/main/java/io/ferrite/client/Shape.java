@@ -16,8 +16,9 @@ final class Shape {
     static final Function<Object, Lease> LEASE = reply -> new Lease((Frame.Acquired) reply);
     static final Function<Object, Swap> SWAP = reply -> (Swap) reply;
     static final Function<Object, Checksum> CHECKSUM = reply -> (Checksum) reply;
-    static final Function<Object, Transaction> TRANSACTION = reply -> new Transaction((Frame.Opened) reply);
+    static final Function<Object, Txn> TRANSACTION = reply -> new Txn((Frame.Opened) reply);
     static final Function<Object, Applied> APPLIED = reply -> (Applied) reply;
+    static final Function<Object, Applied.Committed> COMMITTED = reply -> (Applied.Committed) reply;
     static final Function<Object, Outcome> OUTCOME = reply -> (Outcome) reply;
     static final Function<Object, Entry> ENTRY = reply -> ((List<?>) reply).isEmpty() ? null : (Entry) ((List<?>) reply).get(0);
 

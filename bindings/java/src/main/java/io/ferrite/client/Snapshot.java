@@ -3,35 +3,32 @@ package io.ferrite.client;
 import java.util.Collection;
 import java.util.List;
 import java.util.concurrent.CompletableFuture;
+import java.util.function.Function;
 
-/** A read-only view of the data committed at or before a timestamp; may be used from any thread. */
-public final class Snapshot extends Reader {
+/** A view of the data at one moment. */
+public sealed class Snapshot extends View permits StaleView {
     Snapshot(long handle) {
-        super(handle);
+        super(new Held(handle));
     }
 
-    /** Like {@link #get}, with the commit timestamp and the expiry. */
-    public Entry getEntry(byte[] key) throws FerriteException {
-        return run(Op.GET_ENTRY, Args.begin().bytes(key), Shape.ENTRY);
+    /** Like {@link #getMany}, with commit timestamps and expiries. */
+    public List<Entry> getEntries(Collection<?> keys) throws FerriteException {
+        List<byte[]> encoded = Codec.keys(keys);
+        return held.run(Op.BATCH_GET_ENTRIES, Args.begin().keys(encoded), entriesOf(encoded));
     }
 
-    /** Like {@link #get}, with the commit timestamp and the expiry. */
-    public CompletableFuture<Entry> getEntryAsync(byte[] key) {
-        return start(Op.GET_ENTRY, Args.begin().bytes(key), Shape.ENTRY);
+    /** Like {@link #getEntries}, without blocking. */
+    public CompletableFuture<List<Entry>> getEntriesAsync(Collection<?> keys) {
+        List<byte[]> encoded = Codec.keys(keys);
+        return held.start(Op.BATCH_GET_ENTRIES, Args.begin().keys(encoded), entriesOf(encoded));
     }
 
-    /** Like {@link #batchGet}, with commit timestamps and expiries. */
-    public List<Entry> batchGetEntries(Collection<byte[]> keys) throws FerriteException {
-        return run(Op.BATCH_GET_ENTRIES, Args.begin().keys(keys), Shape.ENTRIES);
-    }
-
-    /** Like {@link #batchGet}, with commit timestamps and expiries. */
-    public CompletableFuture<List<Entry>> batchGetEntriesAsync(Collection<byte[]> keys) {
-        return start(Op.BATCH_GET_ENTRIES, Args.begin().keys(keys), Shape.ENTRIES);
-    }
-
-    /** Like {@link #scan}, with commit timestamps and expiries. */
+    /** Like {@link #scan(ScanOptions)}, with commit timestamps and expiries. */
     public EntryScan scanEntries(ScanOptions options) throws FerriteException {
-        return new EntryScan(run(Op.SCAN_ENTRIES, options.args(), Shape.NUMBER), this);
+        return new EntryScan(held.run(Op.SCAN_ENTRIES, options.args(), Shape.NUMBER), held);
+    }
+
+    private static Function<Object, List<Entry>> entriesOf(List<byte[]> keys) {
+        return Shape.ENTRIES.andThen(entries -> inOrder(keys, entries, entry -> entry));
     }
 }

@@ -5,12 +5,12 @@ import java.util.concurrent.CompletableFuture;
 import java.util.function.Function;
 
 /** The view of {@link Database#staleSnapshot(Object)}. */
-public final class StaleView extends View {
+public final class StaleView extends Snapshot {
     private static final Function<Object, Instant> TIME =
             Shape.OPTIONAL.andThen(millis -> millis.isPresent() ? Instant.ofEpochMilli(millis.getAsLong()) : null);
 
-    StaleView(Snapshot snapshot) {
-        super(snapshot);
+    StaleView(long handle) {
+        super(handle);
     }
 
     /** Returns when the primary had this state, or null on a primary. It counts as a read. */

@@ -15,7 +15,7 @@ import java.util.function.Function;
  * IllegalArgumentException. Cancelling a future cancels its request. An interrupt cancels a blocking call with
  * {@link Kind#CANCELLED}, and the thread stays interrupted.
  */
-public sealed class View implements AutoCloseable permits StaleView, WritableView {
+public sealed class View implements AutoCloseable permits Snapshot, WritableView {
     private static final Function<Object, String> TEXT = Shape.VALUE.andThen(Codec::text);
 
     final Held held;
@@ -56,13 +56,13 @@ public sealed class View implements AutoCloseable permits StaleView, WritableVie
 
     /** Returns the values of {@code keys} at one moment, in the same order. That of an absent key is null. */
     public List<byte[]> getMany(Collection<?> keys) throws FerriteException {
-        List<byte[]> encoded = keys.stream().map(Codec::key).toList();
+        List<byte[]> encoded = Codec.keys(keys);
         return held.run(Op.BATCH_GET, Args.begin().keys(encoded), valuesOf(encoded));
     }
 
     /** Like {@link #getMany(Collection)}, without blocking. */
     public CompletableFuture<List<byte[]>> getManyAsync(Collection<?> keys) {
-        List<byte[]> encoded = keys.stream().map(Codec::key).toList();
+        List<byte[]> encoded = Codec.keys(keys);
         return held.start(Op.BATCH_GET, Args.begin().keys(encoded), valuesOf(encoded));
     }
 
@@ -87,11 +87,14 @@ public sealed class View implements AutoCloseable permits StaleView, WritableVie
         return Args.begin().bytes(encoded);
     }
 
-    private static Function<Object, List<byte[]>> valuesOf(List<byte[]> keys) {
-        return Shape.PAIRS.andThen(pairs -> {
-            Map<ByteBuffer, byte[]> found = new HashMap<>();
-            pairs.forEach(pair -> found.put(ByteBuffer.wrap(pair.key()), pair.value()));
-            return keys.stream().map(key -> found.get(ByteBuffer.wrap(key))).toList();
-        });
+    static Function<Object, List<byte[]>> valuesOf(List<byte[]> keys) {
+        return Shape.PAIRS.andThen(pairs -> inOrder(keys, pairs, Pair::value));
+    }
+
+    /** Returns a part of the item of each key, or null if it has none. */
+    static <T extends KeyValue, P> List<P> inOrder(List<byte[]> keys, List<T> items, Function<T, P> part) {
+        Map<ByteBuffer, P> found = HashMap.newHashMap(items.size());
+        items.forEach(item -> found.put(ByteBuffer.wrap(item.key()), part.apply(item)));
+        return keys.stream().map(key -> found.get(ByteBuffer.wrap(key))).toList();
     }
 }

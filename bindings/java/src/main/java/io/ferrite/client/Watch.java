@@ -9,13 +9,15 @@ import java.util.concurrent.CompletableFuture;
 public final class Watch extends Held {
     /** The number of batches before {@link #last}, and the checkpoint after them. */
     private long received;
-    private long checkpoint;
+    private String checkpoint;
+    private long checkpointTs;
     /** The last read. Its batch counts as received only if the program got it. */
     private Read<ChangeBatch> last;
 
     Watch(Object reply) {
         super(((Frame.Watching) reply).handle());
         checkpoint = ((Frame.Watching) reply).checkpoint();
+        checkpointTs = ((Frame.Watching) reply).checkpointTs();
     }
 
     /** Handles the batches of a watch. */
@@ -52,10 +54,16 @@ public final class Watch extends Held {
         }
     }
 
-    /** Returns the checkpoint of the last batch. Before the first, it is the start timestamp, or 0 if a snapshot comes first. */
-    public synchronized long checkpoint() {
+    /** Returns the checkpoint of the last batch. Before the first, it is that of the start, or null if a snapshot comes first. */
+    public synchronized String checkpoint() {
         ChangeBatch batch = lastReceived();
         return batch == null ? checkpoint : batch.checkpoint();
+    }
+
+    /** Returns the timestamp of {@link #checkpoint}, or 0 if there is none. */
+    public synchronized long checkpointTs() {
+        ChangeBatch batch = lastReceived();
+        return batch == null ? checkpointTs : batch.checkpointTs();
     }
 
     private synchronized Read<ChangeBatch> read() {
@@ -64,6 +72,7 @@ public final class Watch extends Held {
             ChangeBatch batch = lastReceived();
             if (batch != null) {
                 checkpoint = batch.checkpoint();
+                checkpointTs = batch.checkpointTs();
                 received++;
             } else if (last.data() != null) {
                 last.withdraw();

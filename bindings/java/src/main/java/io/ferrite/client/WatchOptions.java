@@ -43,9 +43,14 @@ public final class WatchOptions {
         return key(Codec.key(key));
     }
 
-    /** Delivers the changes after a checkpoint. */
-    public WatchOptions after(long checkpoint) {
-        return with("after", Long.toUnsignedString(checkpoint));
+    /** Delivers the changes after a checkpoint. A checkpoint of another cluster is rejected. */
+    public WatchOptions after(String checkpoint) {
+        return with("after", checkpoint);
+    }
+
+    /** Delivers the changes after a timestamp of this cluster, such as that of a commit or a snapshot. */
+    public WatchOptions after(long ts) {
+        return after(Long.toUnsignedString(ts));
     }
 
     /** First delivers the values at the start, as puts. */

@@ -33,12 +33,12 @@ public abstract sealed class WritableView extends View permits Database, Txn {
 
     /** Sets a key that expires at a point in time, to the millisecond. Null means never. */
     public void putUntil(Object key, Object value, Instant expiresAt) throws FerriteException {
-        held.run(Op.PUT_EXPIRING, putArgs(key, value, () -> Expiry.at(expiresAt).exact()), Shape.NOTHING);
+        held.run(Op.PUT_EXPIRING, putArgs(key, value, () -> Expiry.at(expiresAt)), Shape.NOTHING);
     }
 
     /** Like {@link #putUntil(Object, Object, Instant)}, without blocking. */
     public CompletableFuture<Void> putUntilAsync(Object key, Object value, Instant expiresAt) {
-        return held.start(Op.PUT_EXPIRING, putArgs(key, value, () -> Expiry.at(expiresAt).exact()), Shape.NOTHING);
+        return held.start(Op.PUT_EXPIRING, putArgs(key, value, () -> Expiry.at(expiresAt)), Shape.NOTHING);
     }
 
     /** Sets a key, and keeps its expiry. An absent key becomes permanent. */
@@ -62,7 +62,7 @@ public abstract sealed class WritableView extends View permits Database, Txn {
     }
 
     /** Encodes the arguments of a write. */
-    Args writeArgs(Supplier<Args> encode) {
+    <T> T writeArgs(Supplier<T> encode) {
         return encode.get();
     }
 

@@ -19,7 +19,7 @@ import java.util.concurrent.TimeoutException;
 
 /** The Java program of the atomicity test; see bindings/conformance/src/atomicity/mod.rs. Each transaction has a thread. */
 public final class Atomicity {
-    private final Transaction txn;
+    private final Txn txn;
     private final List<String> outcomes = new ArrayList<>();
     /** The futures of {@code together} steps, by the number of the step. */
     private final Map<Integer, CompletableFuture<?>> unjoined = new HashMap<>();
@@ -33,20 +33,20 @@ public final class Atomicity {
         }
     }
 
-    private Atomicity(Transaction txn) {
+    private Atomicity(Txn txn) {
         this.txn = txn;
     }
 
     public static void main(String[] args) throws Exception {
-        TxnClient txns = TxnClient.connect(args[0], Options.none().with("keyspace", "DEFAULT").deadline(Duration.ofSeconds(60)));
+        Database db = Database.open(args[0], Options.none().with("keyspace", "DEFAULT").deadline(Duration.ofSeconds(60)));
         new BufferedReader(new InputStreamReader(System.in, StandardCharsets.UTF_8)).lines()
-                .forEach(request -> new Thread(() -> transact(txns, request.split("[ =]"))).start());
+                .forEach(request -> new Thread(() -> transact(db, request.split("[ =]"))).start());
     }
 
-    private static void transact(TxnClient txns, String[] words) {
+    private static void transact(Database db, String[] words) {
         Options options = Options.none().deadline(Duration.ofMillis(Long.parseLong(words[3])))
                 .lockWait(Duration.ofMillis(Long.parseLong(words[5]))).with("pessimistic", words[7].equals("1"));
-        try (Transaction txn = txns.begin(options)) {
+        try (Txn txn = db.begin(options)) {
             Atomicity script = new Atomicity(txn);
             for (String step : words[9].split(",")) {
                 script.outcomes.add(script.perform(Step.parse(step)));
@@ -66,7 +66,7 @@ public final class Atomicity {
         }
         if (step.idiom.equals("interrupt")) {
             FutureTask<String> task = new FutureTask<>(() -> outcomeOf(() -> block(step)));
-            Thread thread = new Thread(task);
+            Thread thread = (step.pause % 2 == 0 ? Thread.ofVirtual() : Thread.ofPlatform()).unstarted(task);
             thread.start();
             Thread.sleep(step.pause);
             thread.interrupt();

@@ -6,6 +6,7 @@ import java.time.Instant;
 import java.util.ArrayList;
 import java.util.Arrays;
 import java.util.List;
+import java.util.Map;
 import java.util.Objects;
 import java.util.concurrent.Callable;
 import java.util.concurrent.CompletableFuture;
@@ -26,6 +27,7 @@ public record Databases(Database db) {
             Databases tests = new Databases(db);
             tests.textAndTuples();
             tests.instantsAreExact();
+            tests.failedCheckThrows();
             tests.caughtWritesFailTheCommit();
             tests.unfinishedFunctionsCommitNothing();
             tests.joinedCallsAreNotInFlight();
@@ -63,6 +65,14 @@ public record Databases(Database db) {
         equal(List.of(time, time), List.of(db.getEntry("time/1").expiresAt(), db.getEntry("time/2").expiresAt()));
     }
 
+    private void failedCheckThrows() throws Exception {
+        db.put("taken", "ada");
+        List<Check> checks = List.of(Check.absent("free"), Check.absent("taken"));
+        CheckFailedException error = thrown(CheckFailedException.class, () -> db.apply(checks, List.of(Mutation.put("free", ""))));
+        equal(List.of(1, "ada"), List.of(error.index(), error.current().text()));
+        thrown(IllegalArgumentException.class, () -> ScanOptions.prefix("").withLimit(-1));
+    }
+
     private void caughtWritesFailTheCommit() throws Exception {
         List<Mistake> mistakes = List.of(
                 txn -> txn.put("a", 1),
@@ -75,6 +85,10 @@ public record Databases(Database db) {
                 txn -> txn.deleteAsync(List.of(new Object())),
                 txn -> txn.deleteRange("a", null),
                 txn -> txn.guard(null),
+                txn -> txn.insert("a", 1),
+                txn -> txn.lockKeys(List.of(1)),
+                txn -> txn.getManyForUpdate(List.of(1)),
+                txn -> txn.putMany(Map.of("a", 1)),
                 txn -> {
                     Thread.currentThread().interrupt();
                     txn.delete("a");

@@ -7,6 +7,9 @@ import java.util.ArrayList;
 import java.util.List;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.ExecutionException;
+import java.util.concurrent.ExecutorService;
+import java.util.concurrent.Executors;
+import java.util.concurrent.Future;
 import java.util.concurrent.FutureTask;
 import java.util.concurrent.TimeUnit;
 import java.util.concurrent.TimeoutException;
@@ -16,17 +19,14 @@ import java.util.concurrent.atomic.AtomicInteger;
 public final class Idiom {
     private static final Options PESSIMISTIC = Options.pessimistic();
     private static final int WAYS_TO_STOP = 4;
-    private static TxnClient txns;
+    private static Database db;
 
     private Idiom() {}
 
     public static void main(String[] args) throws Exception {
-        txns = TxnClient.connect(args[0], Options.none().deadline(Duration.ofSeconds(20)));
-        returnedFutureIsAwaited();
-        rejectionMustBeSeen();
-        unfinishedStageFailsTheCommit();
-        unusedReadDoesNotFailTheCommit();
-        interruptedTransactionDoesNotCommit();
+        db = Database.open(args[0], Options.none().deadline(Duration.ofSeconds(20)));
+        interruptedTransactionDoesNotCommit(Thread.ofPlatform());
+        interruptedTransactionDoesNotCommit(Thread.ofVirtual());
         callbackKeepsTheOrder();
         asyncRunRetries();
         asyncRunReportsTheFunctionsError();
@@ -34,6 +34,7 @@ public final class Idiom {
         interruptEndsARun();
         expiriesAreRoundedUp();
         lockLastsAsLongAsItsBlock();
+        virtualThreadsWaitWithoutACarrier();
         stoppedScanLosesNothing();
         stoppedWatchLosesNothing();
     }
@@ -43,7 +44,7 @@ public final class Idiom {
     }
 
     private static boolean exists(String name) throws FerriteException {
-        return txns.snapshot().get(key(name)) != null;
+        return db.snapshot().get(key(name)) != null;
     }
 
     private static void check(boolean condition, String expectation) {
@@ -53,66 +54,36 @@ public final class Idiom {
     }
 
     /** Returns the kind of error with which a transaction fails, or null. */
-    private static Kind failureOf(TxnClient.Work<?> work) throws Exception {
+    private static Kind failureOf(Database.Work<?, ?> work) throws Exception {
         try {
-            txns.transaction(PESSIMISTIC, work);
+            db.run(PESSIMISTIC, work);
             return null;
         } catch (FerriteException error) {
             return error.kind();
         }
     }
 
-    private static void returnedFutureIsAwaited() throws Exception {
-        txns.transaction(PESSIMISTIC, txn -> txn.putAsync(key("first"), key("")).thenCompose(done -> txn.putAsync(key("second"), key(""))));
-        check(exists("first") && exists("second"), "both writes of a chain are committed");
-        Kind kind = failureOf(txn -> txn.putAsync(key("half"), key("")).thenCompose(done -> txn.insertAsync(key("first"), key(""))));
-        check(kind == Kind.EXISTS && !exists("half"), "a failed chain is rolled back");
-    }
-
-    /** Another transaction's lock keeps the first call of each chain in flight until the commit has started. */
-    private static void unfinishedStageFailsTheCommit() throws Exception {
-        for (boolean reads : List.of(false, true)) {
-            try (Transaction holder = txns.begin(PESSIMISTIC); Transaction txn = txns.begin(PESSIMISTIC)) {
-                holder.lockKeys(List.of(key("gate")));
-                TxnClient.Work<CompletableFuture<Void>> leaving = open -> {
-                    CompletableFuture<?> first = reads ? open.getForUpdateAsync(key("gate")) : open.deleteAsync(key("gate"));
-                    first.thenCompose(done -> open.putAsync(key("unfinished"), key("whole")));
-                    open.putAsync(key("unfinished"), key("half"));
-                    return CompletableFuture.completedFuture(null);
-                };
-                leaving.apply(txn);
-                List<CompletableFuture<?>> commits = List.of(txn.commitAsync(), txns.runAsync(PESSIMISTIC, leaving));
-                holder.rollback();
-                for (CompletableFuture<?> commit : commits) {
-                    String outcome = commit.handle((result, error) -> String.valueOf(error)).get();
-                    check(outcome.contains("was unfinished"), "the commit fails, not " + outcome);
-                }
+    /** More threads wait than there are carriers, and the one that they wait for must still run. */
+    private static void virtualThreadsWaitWithoutACarrier() throws Exception {
+        List<Future<?>> waiters = new ArrayList<>();
+        try (ExecutorService threads = Executors.newVirtualThreadPerTaskExecutor(); Txn holder = db.begin(PESSIMISTIC)) {
+            holder.lockKeys(List.of(key("carriers")));
+            for (int count = 0; count < 4 * Runtime.getRuntime().availableProcessors(); count++) {
+                waiters.add(threads.submit(() -> db.run(PESSIMISTIC, txn -> txn.getForUpdate(key("carriers")))));
             }
+            Thread.sleep(300);
+            threads.submit(holder::commit).get(10, TimeUnit.SECONDS);
         }
-        check(!exists("unfinished"), "nothing is committed");
-    }
-
-    private static void unusedReadDoesNotFailTheCommit() throws Exception {
-        try (Transaction holder = txns.begin(PESSIMISTIC)) {
-            holder.lockKeys(List.of(key("gate")));
-            CompletableFuture<Void> run = txns.runAsync(PESSIMISTIC, txn -> {
-                txn.getForUpdateAsync(key("gate"));
-                txn.putAsync(key("unused"), key("whole"));
-                return CompletableFuture.completedFuture(null);
-            });
-            holder.rollback();
-            run.get();
-        }
-        check(exists("unused"), "the write is committed");
+        check(waiters.stream().allMatch(waiter -> waiter.state() == Future.State.SUCCESS), "all waiters get the lock");
     }
 
     private static void lockLastsAsLongAsItsBlock() throws Exception {
         LeaseOptions options = LeaseOptions.ttl(Duration.ofMinutes(10));
         CompletableFuture<Lease> abandoned;
-        try (Lease lease = txns.lock(key("lock"), options)) {
-            abandoned = txns.lockAsync(key("lock"), options);
+        try (Lease lease = db.lock(key("lock"), options)) {
+            abandoned = db.lockAsync(key("lock"), options);
             abandoned.thenCompose(Lease::releaseAsync).cancel(false);
-            CompletableFuture<Lease> waiter = txns.lockAsync(key("lock"), options).orTimeout(20, TimeUnit.MILLISECONDS);
+            CompletableFuture<Lease> waiter = db.lockAsync(key("lock"), options).orTimeout(20, TimeUnit.MILLISECONDS);
             check(waiter.exceptionally(error -> null).get() == null, "a second caller waits");
             Thread.currentThread().interrupt();
             check(lease.isHeld(), "an interrupt does not end the lease");
@@ -120,31 +91,16 @@ public final class Idiom {
         check(Thread.interrupted(), "the thread stays interrupted");
         check(abandoned.copy().exceptionally(error -> null).get() == null, "a lock whose only stage was cancelled is not kept");
         Kind kind = null;
-        try (Lease lease = txns.lock(key("lock"), options.waitAtMost(Duration.ofSeconds(20)))) {
-            txns.apply(List.of(lease.guard()), List.of(Mutation.delete(key("lock"))));
+        try (Lease lease = db.lock(key("lock"), options.waitAtMost(Duration.ofSeconds(20)))) {
+            db.apply(List.of(lease.guard()), List.of(Mutation.delete(key("lock"))));
         } catch (FerriteException error) {
             kind = error.kind();
         }
         check(kind == Kind.LEASE_LOST, "closing reports the loss, not " + kind);
     }
 
-    private static void rejectionMustBeSeen() throws Exception {
-        Kind kind = failureOf(txn -> {
-            txn.insertAsync(key("first"), key("")).whenComplete((done, error) -> {});
-            // This waits for the insert, so the commit starts after the rejection.
-            txn.put(key("ignored"), key(""));
-            return null;
-        });
-        check(kind == Kind.EXISTS && !exists("ignored"), "an ignored rejection fails the commit");
-        txns.transaction(PESSIMISTIC, txn -> {
-            txn.put(key("handled"), key(""));
-            return txn.insertAsync(key("first"), key("")).thenApply(done -> true).exceptionally(error -> false);
-        });
-        check(exists("handled"), "a handled rejection does not fail the commit");
-    }
-
-    private static void interruptedTransactionDoesNotCommit() throws Exception {
-        try (Transaction holder = txns.begin(PESSIMISTIC)) {
+    private static void interruptedTransactionDoesNotCommit(Thread.Builder threads) throws Exception {
+        try (Txn holder = db.begin(PESSIMISTIC)) {
             holder.lockKeys(List.of(key("held")));
             CompletableFuture<Void> begun = new CompletableFuture<>();
             FutureTask<Kind> task = new FutureTask<>(() -> failureOf(txn -> {
@@ -157,8 +113,7 @@ public final class Idiom {
                 }
                 return null;
             }));
-            Thread thread = new Thread(task);
-            thread.start();
+            Thread thread = threads.start(task);
             begun.get();
             Thread.sleep(100);
             thread.interrupt();
@@ -174,7 +129,7 @@ public final class Idiom {
 
     /** The completion thread batches reads, but not writes. */
     private static void callbackKeepsTheOrder() throws Exception {
-        try (Transaction holder = txns.begin(PESSIMISTIC); Transaction txn = txns.begin(PESSIMISTIC)) {
+        try (Txn holder = db.begin(PESSIMISTIC); Txn txn = db.begin(PESSIMISTIC)) {
             holder.lockKeys(List.of(key("gate")));
             CompletableFuture<byte[]> read = txn.putAsync(key("gate"), key("")).thenCompose(done -> {
                 CompletableFuture<byte[]> earlier = txn.getAsync(key("gate"));
@@ -190,25 +145,25 @@ public final class Idiom {
     private static void asyncRunRetries() throws Exception {
         byte[] key = key("counter");
         AtomicInteger calls = new AtomicInteger();
-        CompletableFuture<String> run = txns.runAsync(Options.none().lockAfter(2), txn -> txn.getAsync(key).thenCompose(old -> {
+        CompletableFuture<String> run = db.runAsync(Options.none().lockAfter(2), txn -> txn.getAsync(key).thenCompose(old -> {
             List<Mutation> rival = calls.incrementAndGet() <= 2 ? List.of(Mutation.add(key, 1)) : List.of();
             String seen = old == null ? "" : new String(old, StandardCharsets.UTF_8);
-            return txns.applyAsync(List.of(), rival).thenCompose(applied -> txn.deleteAsync(key)).thenApply(done -> seen);
+            return db.applyAsync(List.of(), rival).thenCompose(applied -> txn.deleteAsync(key)).thenApply(done -> seen);
         }));
         check(run.get().equals("2") && calls.get() == 3 && !exists("counter"), "the last attempt commits, and gives the result");
     }
 
     private static void asyncRunReportsTheFunctionsError() throws Exception {
         Exception own = new Exception("the function failed");
-        TxnClient.Work<CompletableFuture<Void>> throwing = txn -> {
+        Database.Work<CompletableFuture<Void>, Exception> throwing = txn -> {
             txn.putAsync(key("failed"), key(""));
             throw own;
         };
-        TxnClient.Work<CompletableFuture<Void>> failing =
+        Database.Work<CompletableFuture<Void>, Exception> failing =
                 txn -> txn.putAsync(key("failed"), key("")).thenCompose(done -> CompletableFuture.failedFuture(own));
-        check(causeOf(txns.runAsync(throwing)) == own && causeOf(txns.runAsync(failing)) == own, "the exception is passed on");
+        check(causeOf(db.runAsync(throwing)) == own && causeOf(db.runAsync(failing)) == own, "the exception is passed on");
         check(!exists("failed"), "a failed function is rolled back");
-        Throwable invalid = causeOf(txns.runAsync(Options.none().lockAfter(-1), failing));
+        Throwable invalid = causeOf(db.runAsync(Options.none().lockAfter(-1), failing));
         check(invalid instanceof FerriteException error && error.kind() == Kind.CONFIGURATION, "options are validated");
     }
 
@@ -225,20 +180,20 @@ public final class Idiom {
         CompletableFuture<Void> locked = new CompletableFuture<>();
         CompletableFuture<Void> gate = new CompletableFuture<>();
         byte[] key = key("cancelled");
-        CompletableFuture<Void> run = txns.runAsync(PESSIMISTIC, txn -> txn.putAsync(key, key("")).thenCompose(done -> {
+        CompletableFuture<Void> run = db.runAsync(PESSIMISTIC, txn -> txn.putAsync(key, key("")).thenCompose(done -> {
             locked.complete(null);
             return gate;
         }));
         locked.get(20, TimeUnit.SECONDS);
         run.cancel(true);
-        txns.transaction(PESSIMISTIC, txn -> txn.getForUpdate(key));
+        db.run(PESSIMISTIC, txn -> txn.getForUpdate(key));
         gate.complete(null);
         check(!exists("cancelled"), "a cancelled run releases its locks, and does not commit");
     }
 
     /** The function's timeout would be retried, but the interrupt takes precedence, whether it is thrown or only flagged. */
     private static void interruptEndsARun() throws Exception {
-        try (Transaction holder = txns.begin(PESSIMISTIC); TxnClient hasty = txns.withDeadline(Duration.ofMillis(100))) {
+        try (Txn holder = db.begin(PESSIMISTIC); Database hasty = db.withDeadline(Duration.ofMillis(100))) {
             holder.lockKeys(List.of(key("busy")));
             for (Exception own : List.of(new InterruptedException(), new Exception())) {
                 boolean isFlagged = !(own instanceof InterruptedException);
@@ -263,10 +218,10 @@ public final class Idiom {
 
     private static void expiriesAreRoundedUp() throws Exception {
         Instant second = Instant.ofEpochSecond(Instant.now().getEpochSecond() + 3600);
-        try (Transaction txn = txns.begin(Options.none())) {
+        try (Txn txn = db.begin(Options.none())) {
             txn.put(key("expiring"), key(""), Duration.ofNanos(1));
-            txn.putUntil(key("expiring"), key(""), second.minusMillis(1));
-            check(second.equals(txn.getEntry(key("expiring")).expiresAt()), "an expiry is rounded up to a second");
+            txn.putUntil(key("expiring"), key(""), second.minusNanos(1));
+            check(second.equals(txn.getEntry(key("expiring")).expiresAt()), "an expiry is rounded up to a millisecond");
             txn.putUntil(key("expiring"), key(""), null);
             check(txn.getEntry(key("expiring")).expiresAt() == null, "null means never");
             for (Duration ttl : List.of(Duration.ZERO, Duration.ofSeconds(-1), Duration.ofSeconds(Long.MAX_VALUE))) {
@@ -302,9 +257,9 @@ public final class Idiom {
         for (int number = 0; number < 10; number++) {
             pairs.add(new Pair(key("scan/" + number), key("")));
         }
-        txns.transaction(Options.none(), txn -> txn.batchPutAsync(pairs));
+        db.apply(List.of(), pairs.stream().map(pair -> Mutation.put(pair.key(), pair.value())).toList());
         for (int attempt = 0; attempt < 5 * WAYS_TO_STOP; attempt++) {
-            try (Scan scan = txns.snapshot().scan(ScanOptions.prefix(key("scan/")))) {
+            try (Scan scan = db.snapshot().scan(ScanOptions.prefix(key("scan/")))) {
                 List<Pair> first = stop(scan.nextPage(3), attempt);
                 List<Pair> found = first == null ? new ArrayList<>() : new ArrayList<>(first);
                 if (attempt % 3 == 0) {
@@ -321,11 +276,11 @@ public final class Idiom {
     }
 
     private static void stoppedWatchLosesNothing() throws Exception {
-        try (Watch watch = txns.watch(WatchOptions.key(key("watched")))) {
+        try (Watch watch = db.watch(WatchOptions.key(key("watched")))) {
             for (int attempt = 0; attempt < WAYS_TO_STOP; attempt++) {
                 ChangeBatch batch = stop(watch.nextAsync(), attempt);
                 check(batch == null || batch.changes().isEmpty(), "nothing has changed yet");
-                txns.transaction(Options.none(), txn -> txn.putAsync(key("watched"), key("")));
+                db.put(key("watched"), key(""));
                 Thread.sleep(300);
                 check(!watch.nextAsync().get(20, TimeUnit.SECONDS).changes().isEmpty(), "the watch delivers the change");
             }

@@ -25,7 +25,7 @@ public final class Leaks {
 
     public static void main(String[] args) throws Exception {
         long calls = args.length > 1 ? Long.parseLong(args[1]) : 1_000_000;
-        try (RawClient raw = RawClient.connect(args[0], Options.none()); TxnClient txns = TxnClient.connect(args[0], Options.none())) {
+        try (RawClient raw = RawClient.connect(args[0], Options.none()); Database db = Database.open(args[0], Options.none())) {
             byte[] key = "leaks".getBytes(StandardCharsets.US_ASCII);
             raw.put(key, new byte[100]);
             get(raw, key, calls / 10);
@@ -36,12 +36,12 @@ public final class Leaks {
             if (end - warm > GROWTH_BYTES_MAX || Calls.underWay() != 0) {
                 throw new AssertionError("the heap grows, or " + Calls.underWay() + " calls have not ended");
             }
-            closedAtOnce(txns);
-            waitsForItself(txns);
-            scanOfClosed(txns);
+            closedAtOnce(db);
+            waitsForItself(db);
+            scanOfClosed(db);
             madeByCalls(raw, key);
             for (int at = 0; at < 1000; at++) {
-                txns.begin(Options.none());
+                db.begin(Options.none());
             }
             // Only the two clients must remain. The garbage collector frees the abandoned transactions.
             for (int tries = 0; Native.handles() > 2; tries++) {
@@ -59,9 +59,9 @@ public final class Leaks {
     }
 
     /** Runs {@code work} on the completion thread, as the callback of a call that is certainly still in flight. */
-    private static <T> CompletableFuture<T> inCallback(TxnClient txns, Supplier<T> work) throws FerriteException {
+    private static <T> CompletableFuture<T> inCallback(Database db, Supplier<T> work) throws FerriteException {
         byte[] key = "leaks/gate".getBytes(StandardCharsets.US_ASCII);
-        try (Transaction holder = txns.begin(PESSIMISTIC); Transaction waiter = txns.begin(PESSIMISTIC)) {
+        try (Txn holder = db.begin(PESSIMISTIC); Txn waiter = db.begin(PESSIMISTIC)) {
             holder.put(key, key);
             CompletableFuture<T> done = waiter.putAsync(key, key).thenApply(put -> work.get());
             holder.rollback();
@@ -70,12 +70,12 @@ public final class Leaks {
     }
 
     /** A call that a callback has started continues if any thread then closes its handle. */
-    private static void closedAtOnce(TxnClient txns) throws Exception {
-        Transaction txn = txns.begin(Options.none());
+    private static void closedAtOnce(Database db) throws Exception {
+        Txn txn = db.begin(Options.none());
         txn.put("leaks/closed".getBytes(StandardCharsets.US_ASCII), new byte[1]);
         CompletableFuture<CompletableFuture<OptionalLong>> started = new CompletableFuture<>();
         CompletableFuture<Void> closed = new CompletableFuture<>();
-        inCallback(txns, () -> started.complete(txn.commitAsync()) && closed.join() == null);
+        inCallback(db, () -> started.complete(txn.commitAsync()) && closed.join() == null);
         CompletableFuture<OptionalLong> committed = started.get();
         txn.close();
         closed.complete(null);
@@ -85,21 +85,21 @@ public final class Leaks {
     }
 
     /** A callback that waits for a call gets an exception, and other calls continue. */
-    private static void waitsForItself(TxnClient txns) throws Exception {
-        CompletableFuture<Long> waited = inCallback(txns, () -> txns.timestampAsync().thenApply(ts -> ts).join());
+    private static void waitsForItself(Database db) throws Exception {
+        CompletableFuture<Long> waited = inCallback(db, () -> db.timestampAsync().thenApply(ts -> ts).join());
         Throwable error = waited.handle((ts, failure) -> failure).get(20, TimeUnit.SECONDS);
         if (error == null || !(error.getCause() instanceof IllegalStateException)) {
             throw new AssertionError("it ended with " + error);
         }
-        txns.timestampAsync().get();
+        db.timestampAsync().get();
     }
 
     /** An unread scan does not keep the locks of its closed transaction. */
-    private static void scanOfClosed(TxnClient txns) throws Exception {
+    private static void scanOfClosed(Database db) throws Exception {
         byte[] key = "leaks/scanned".getBytes(StandardCharsets.US_ASCII);
-        Transaction txn = txns.begin(PESSIMISTIC);
+        Txn txn = db.begin(PESSIMISTIC);
         txn.put(key, key);
-        try (Scan unread = txn.scan(ScanOptions.range(key, new byte[0])); Transaction next = txns.begin(PESSIMISTIC)) {
+        try (Scan unread = txn.scan(ScanOptions.range(key, new byte[0])); Txn next = db.begin(PESSIMISTIC)) {
             txn.close();
             next.put(key, key);
             if (!unread.nextPage(0).handle((page, failure) -> failure != null).get()) {

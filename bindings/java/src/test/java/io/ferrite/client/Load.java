@@ -33,12 +33,12 @@ public final class Load {
     private static final byte[] VALUE = "v".repeat(100).getBytes(StandardCharsets.US_ASCII);
 
     private final RawClient raw;
-    private final TxnClient txns;
+    private final Database db;
     private final String prefix;
 
-    private Load(RawClient raw, TxnClient txns, String prefix) {
+    private Load(RawClient raw, Database db, String prefix) {
         this.raw = raw;
-        this.txns = txns;
+        this.db = db;
         this.prefix = prefix;
     }
 
@@ -49,8 +49,8 @@ public final class Load {
         }
         int inFlight = Integer.parseInt(args[3]);
         long amount = Long.parseLong(args[4]);
-        try (RawClient raw = RawClient.connect(args[0], options); TxnClient txns = TxnClient.connect(args[0], options)) {
-            Load load = new Load(raw, txns, args[5]);
+        try (RawClient raw = RawClient.connect(args[0], options); Database db = Database.open(args[0], options)) {
+            Load load = new Load(raw, db, args[5]);
             System.out.println(args[2].equals("soak") ? load.soak(inFlight, amount) : load.bench(args[2], inFlight, amount));
         }
     }
@@ -95,10 +95,8 @@ public final class Load {
                     return raw.putAsync(key(random), VALUE);
                 default:
                     String pair = prefix + "/t/" + worker + "/" + random % 100;
-                    return txns.beginAsync(Options.none()).thenCompose(txn -> txn.putAsync(ascii(pair + "/a"), VALUE)
-                            .thenCompose(done -> txn.putAsync(ascii(pair + "/b"), VALUE))
-                            .thenCompose(done -> txn.commitAsync())
-                            .whenComplete((done, error) -> txn.close()));
+                    return db.runAsync(txn -> txn.putAsync(ascii(pair + "/a"), VALUE)
+                            .thenCompose(done -> txn.putAsync(ascii(pair + "/b"), VALUE)));
             }
         }
 
@@ -130,7 +128,7 @@ public final class Load {
                 case "put" -> raw.put(key(random), VALUE);
                 default -> {
                     String pair = prefix + "/t/" + worker + "/" + random % 100;
-                    try (Transaction txn = txns.begin(Options.none())) {
+                    try (Txn txn = db.begin(Options.none())) {
                         txn.put(ascii(pair + "/a"), VALUE);
                         txn.put(ascii(pair + "/b"), VALUE);
                         txn.commit();
@@ -285,7 +283,7 @@ public final class Load {
     }
 
     private void countUp(String pair, long count) throws FerriteException {
-        try (Transaction txn = txns.begin(Options.none())) {
+        try (Txn txn = db.begin(Options.none())) {
             for (String key : new String[] {pair + "a", pair + "b"}) {
                 must(key, txn.get(ascii(key)), count == 0 ? null : ascii(Long.toString(count)));
                 txn.put(ascii(key), ascii(Long.toString(count + 1)));

@@ -1,20 +1,20 @@
 //! The Rust runner's operations on a [`Database`], its snapshots and its transactions.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::{Duration, UNIX_EPOCH};
 
 use anyhow::{Context, Result};
 use base::Ts;
 use bytes::Bytes;
-use client::database::{Entry, Expiry, Key, Keys, Transaction};
-use client::{Database, KeyRange, Lease, Mutation, Savepoint, tuple};
+use client::database::{Key, Keys, Transaction};
+use client::{Applied, Database, Entry, Expiry, KeyRange, Lease, Mutation, ReadFrom, Savepoint, tuple};
+use futures::TryStreamExt;
 use tokio::sync::{Mutex, Notify};
 
 use super::{
-    Failure, Handle, State, applications, client_options, deadline, number, pairs, range, scan_options, txn_options, value,
-    watch_options, watched_range, wrong,
+    Failure, Handle, State, applications, client_options, deadline, isolation, number, pairs, range, scan_options, txn_options,
+    value, watch_options, watched_range, wrong,
 };
 use crate::protocol::{Line, hex};
 
@@ -30,7 +30,7 @@ macro_rules! read {
     ($from:ident, $verb:ident, $line:ident) => {
         match $verb {
             "get" => Ok(value($line, $from.get(key($line)?).await?)),
-            "get_entry" | "expiry" => entry($line, $from.get_entry(key($line)?).await?),
+            "get_entry" | "expiry" => Ok(entry($line, $from.get_entry(key($line)?).await?)),
             "batch_get" => existing($line, $from.get_many($line.keys("keys")?).await?),
             "scan" => super::read($line, $from.scan_with(keys($line)?, scan_options($line)?)).await,
             _ => Err(wrong($line)),
@@ -48,6 +48,14 @@ pub(super) async fn operate(state: &State, verb: &str, line: &Line) -> Result<Li
     match handle {
         Handle::Database(db) => on_database(state, db, verb, line).await,
         Handle::View(snapshot) if verb == "stale_time" => Ok(number(line, snapshot.stale_time_ms().unwrap_or(0))),
+        Handle::View(snapshot) if verb == "batch_get_entries" => {
+            let found = snapshot.get_entries(BTreeSet::from_iter(line.keys("keys")?)).await?;
+            Ok(applications::entries(line, found.into_iter().flatten()))
+        }
+        Handle::View(snapshot) if verb == "scan_entries" => {
+            let found: Vec<Entry> = snapshot.scan_entries(keys(line)?, scan_options(line)?).try_collect().await?;
+            Ok(applications::entries(line, found))
+        }
         Handle::View(snapshot) => read!(snapshot, verb, line),
         Handle::SharedTxn(txn) if matches!(verb, "commit" | "rollback") => end(&txn, verb, line).await,
         Handle::SharedTxn(txn) => tokio::select! {
@@ -70,24 +78,35 @@ async fn on_database(state: &State, db: Database, verb: &str, line: &Line) -> Re
         "delete" => db.delete(key(line)?).await.map(ok)?,
         "apply" => {
             let (checks, mutations) = applications::batch(state.lease(line).map(|lease| lease.guard()), line)?;
-            applications::applied(line, db.apply(checks, mutations).await?)
+            let client::Committed { commit_ts, counters } = db.apply(checks, mutations).await?;
+            applications::applied(line, Applied::Committed { commit_ts, counters })
         }
-        "run" => run(db, line).await?,
+        "try_apply" => {
+            let (checks, mutations) = applications::batch(state.lease(line).map(|lease| lease.guard()), line)?;
+            applications::applied(line, db.try_apply(checks, mutations).await?)
+        }
+        "metrics" => value(line, Some(db.metrics().to_string().into())),
+        "run" => run(db.with_isolation(isolation(line)), line).await?,
         "begin" => keep(Handle::SharedTxn(Arc::new(SharedTxn {
-            open: Mutex::new(Some((db.begin_with(txn_options(line)?), Vec::new()))),
+            open: Mutex::new(Some((
+                db.with_isolation(isolation(line)).begin_with(txn_options(line)?),
+                Vec::new(),
+            ))),
             ending: Notify::new(),
         }))),
-        "snapshot" => keep(match line.number("ts")? {
-            0 => Handle::View(db.snapshot().await?),
-            u64::MAX => Handle::Database(db),
-            ts => Handle::View(db.snapshot_at(Ts(ts))),
-        }),
-        "stale_snapshot" => keep(Handle::View(db.stale_snapshot(keys(line)?).await?)),
-        "watch" => {
-            let watch = db.watch(watched_range(line)?, watch_options(line)?).await?;
-            let checkpoint = watch.checkpoint().to_string();
-            keep(Handle::Watch(Arc::new(watch.into()))).with("number", checkpoint)
+        "snapshot" => {
+            let snapshot = match line.number("ts")? {
+                0 => db.snapshot().await?,
+                ts => db.snapshot_at(Ts(ts)),
+            };
+            keep(Handle::View(snapshot.read_from(match line.text("read_from") {
+                "replica" => ReadFrom::Replica,
+                "stale" => ReadFrom::Stale,
+                _ => ReadFrom::Leader,
+            })))
         }
+        "stale_snapshot" => keep(Handle::View(db.stale_snapshot(keys(line)?).await?)),
+        "watch" => state.keep_watch(line, db.watch(watched_range(line)?, watch_options(line)?).await?),
         "lock" => {
             let lease = db.lock(key(line)?, applications::lease_options(line)?).await?;
             let token = lease.token().0.to_string();
@@ -111,11 +130,11 @@ async fn on_transaction(shared: &SharedTxn, lease: Option<Arc<Lease>>, verb: &st
     match verb {
         "get_for_update" => return Ok(value(line, txn.get_for_update(key(line)?).await?)),
         "put" | "put_keeping_ttl" => txn.put_with_ttl(key(line)?, line.bytes("value")?, expiry(line)?).await?,
-        "batch_put" => {
-            for (key, value) in line.pairs("pairs")? {
-                txn.put(key, value).await?;
-            }
-        }
+        "batch_get_for_update" => return existing(line, txn.get_many_for_update(line.keys("keys")?).await?),
+        "batch_put" => txn.put_many(line.pairs("pairs")?).await?,
+        "insert" => txn.insert(key(line)?, line.bytes("value")?).await?,
+        "lock_keys" => txn.lock_keys(line.keys("keys")?).await?,
+        "start_ts" => return Ok(number(line, txn.start_ts().await?.0)),
         "delete" => txn.delete(key(line)?).await?,
         "delete_range" => return Ok(number(line, txn.delete_range(keys(line)?).await? as u64)),
         "guard" => txn.guard(lease.as_deref().context("there is no such lease")?),
@@ -143,6 +162,13 @@ async fn end(shared: &SharedTxn, verb: &str, line: &Line) -> Result<Line, Failur
 }
 
 async fn run(db: Database, line: &Line) -> Result<Line, Failure> {
+    if line.text("then") == "commit" {
+        // That would not compile in Rust, so report a configuration error in its place.
+        return Err(Failure::Client(client::Error::BadAddress {
+            address: "commit".into(),
+        }));
+    }
+    let then_runs = line.text("then") == "run";
     let (key, conflicts, then_fails) = (key(line)?, line.number("conflicts")?, line.text("then") == "fail");
     let calls = Arc::new(AtomicU64::new(0));
     let (other, counted) = (db.clone(), calls.clone());
@@ -152,9 +178,12 @@ async fn run(db: Database, line: &Line) -> Result<Line, Failure> {
         let found = txn.get_for_update(&key).await?.unwrap_or_default();
         let next = (String::from_utf8_lossy(&found).parse::<i64>().unwrap_or(0) + 1).to_string();
         if earlier_calls < conflicts {
-            let _committed = other.apply([], [Mutation::add(key.clone(), 100)]).await?;
+            other.apply([], [Mutation::add(key.clone(), 100)]).await?;
         }
         txn.put(&key, &next).await?;
+        if then_runs {
+            other.run(async |_: &mut Transaction| Ok::<_, client::Error>(())).await?;
+        }
         if then_fails { Err(None) } else { Ok(next) }
     };
     let ended = db.run_with(applications::run_options(line)?, increment).await;
@@ -184,28 +213,18 @@ fn keys(line: &Line) -> Result<KeyRange> {
 }
 
 fn expiry(line: &Line) -> Result<Expiry> {
-    Ok(match (line.number("ttl_ms")?, line.number("expires_at")?) {
-        _ if line.what.ends_with("keeping_ttl") => Expiry::Keep,
-        (0, 0) => Expiry::Never,
-        (0, ms) if line.flag("exact") => (UNIX_EPOCH + Duration::from_millis(ms)).into(),
-        (0, seconds) => (UNIX_EPOCH + Duration::from_secs(seconds)).into(),
-        (ttl_ms, _) => Duration::from_millis(ttl_ms).into(),
+    let given = applications::expiry(line.number("ttl_ms")?, line.number("expires_at")?);
+    Ok(if line.what.ends_with("keeping_ttl") {
+        Expiry::Keep
+    } else {
+        given
     })
 }
 
-/// Responds with the entry, and with its exact expiry as the number.
-fn entry(line: &Line, entry: Option<Entry>) -> Result<Line, Failure> {
-    let Some(entry) = entry else { return Ok(number(line, 0)) };
-    let since_epoch = entry.expires_at.unwrap_or(UNIX_EPOCH).duration_since(UNIX_EPOCH);
-    let ms = since_epoch.context("the expiry is negative")?.as_millis() as u64;
-    let text = format!(
-        "{}:{}:{}:{}",
-        line.text("key"),
-        hex(&entry.value),
-        entry.commit_ts.0,
-        ms.div_ceil(1000)
-    );
-    Ok(number(line, ms).with("entries", text))
+/// Responds with the entry, and with its expiry as the number.
+fn entry(line: &Line, entry: Option<Entry>) -> Line {
+    let expires_at = entry.as_ref().and_then(Entry::expires_at_ms).unwrap_or(0);
+    applications::entries(line, entry).with("number", expires_at.to_string())
 }
 
 /// Responds with the requested keys that have a value, in key order.
