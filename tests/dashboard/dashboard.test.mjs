@@ -53,7 +53,7 @@ describe('three nodes', () => {
   after(() => Promise.all([browser?.close(), cluster.stop()]));
 
   it('are healthy once the regions are replicated', async () => {
-    await until('three replicas', async () => (await cluster.ctl('rule', 'check', '--strict')).code === 0);
+    await until('three replicas', async () => (await cluster.ctl('placement', 'rule', 'check', '--strict')).code === 0);
     await until('a healthy status', async () => {
       const { code, stdout } = await cluster.ctl('status');
       return code === 0 && /healthy\nstores +3 of 3 up\nmembers +3 of 3 up/.test(stdout);
@@ -257,7 +257,7 @@ describe('a cluster with TLS', () => {
     }, cluster.nodes[1].address);
 
   before(async () => {
-    await cluster.ctl('certificates', '--dir', file(''), '--days', '7', 'node', 'admin', 'viewer');
+    await cluster.ctl('security', 'certificates', '--dir', file(''), '--days', '7', 'node', 'admin', 'viewer');
     cluster.flags = ['--ca-path', file('ca.pem'), '--cert-path', file('node.pem'), '--key-path', file('node.key')];
     const config = `
       pd.split-keys = ["secret"]
@@ -283,7 +283,7 @@ describe('a cluster with TLS', () => {
 
   it('shows which nodes are encrypted', async () => {
     const tab = await openAs('viewer', cluster.nodes[0], '#nodes');
-    const [row] = (await cluster.ctl('--json', 'encryption', '--node', cluster.nodes[0].address)).stdout.split('\n');
+    const [row] = (await cluster.ctl('--json', 'security', 'encryption', '--node', cluster.nodes[0].address)).stdout.split('\n');
     const { node, master_key: masterKey } = JSON.parse(row);
     await tab.find('Encryption at rest', node, masterKey);
     await tab.find('Encryption at rest', cluster.nodes[1].address, 'none', 'plain text');

@@ -17,7 +17,7 @@ CONTROLLERS = "statefulset,job,disruption,serviceaccount,garbagecollector,resour
 class ControlPlane:
     def __init__(self, directory):
         self.directory, self.token, self.processes = directory, secrets.token_hex(), []
-        run("ferrite", "ctl", "certificates", "--dir", directory, f"apiserver=kubernetes.default.svc,{ADDRESS}")
+        run("ferrite", "ctl", "security", "certificates", "--dir", directory, f"apiserver=kubernetes.default.svc,{ADDRESS}")
         self.ca, cert, key = (directory / name for name in ("ca.pem", "apiserver.pem", "apiserver.key"))
         (directory / "tokens").write_text(f"{self.token},admin,admin,system:masters\n")
         self.url = f"https://{ADDRESS}:{PORT}"

@@ -69,7 +69,7 @@ class ChartTest(unittest.TestCase):
             (self.directory / "unmounted").rename(data)
             pod = self.kubelet.pods[pod.name]
             eventually("the pod is ready", lambda: pod.is_ready)
-            self.assertEqual(pod.exec("ferrite", "ctl", "get", "a").stdout, "1\n")
+            self.assertEqual(pod.exec("ferrite", "ctl", "get", "a").stdout, "1")
         with self.step("grow to three replicas"):
             run("helm", "upgrade", "one", CHART, "--wait", f"--timeout={TIMEOUT}s", "--reuse-values", "--set", "replicas=3")
 
@@ -114,7 +114,7 @@ class ChartTest(unittest.TestCase):
         ]:
             with self.step(task.__name__):
                 task()
-                self.assertEqual(self.ctl("get", "greeting"), "hello\n")
+                self.assertEqual(self.ctl("get", "greeting"), "hello")
         run("helm", "uninstall", "ferrite", "--wait")
 
     def install(self):
@@ -156,7 +156,7 @@ class ChartTest(unittest.TestCase):
         for name in ["ferrite-entry", "ferrite-entry.default.svc"]:
             self.runtime.publish(name, self.pod(3).address)
             address = f"{name}:{service['ports'][0]['port']}"
-            self.assertEqual(run("ferrite", "ctl", "--pd-addr", address, *tls, "--timeout", "30s", "get", "greeting"), "hello\n")
+            self.assertEqual(run("ferrite", "ctl", "--pd-addr", address, *tls, "--timeout", "30s", "get", "greeting"), "hello")
 
     def monitor(self):
         endpoint = self.api.request("GET", f"{MONITORING}/podmonitors/ferrite")["spec"]["podMetricsEndpoints"][0]
@@ -219,7 +219,7 @@ class ChartTest(unittest.TestCase):
             done.set()
             writer.join()
         self.assertEqual([result for result in results if isinstance(result, AssertionError)], [])
-        self.assertEqual(self.ctl("get", "load"), f"{len(results) - 1}\n")
+        self.assertEqual(self.ctl("get", "load"), f"{len(results) - 1}")
         self.assertEqual(fewest_running, [3])
         for n, pod in enumerate(old):
             self.assertNotEqual(self.pod(n).address, pod.address)
@@ -364,4 +364,4 @@ class ChartTest(unittest.TestCase):
         self.wait_until_replicated()
 
     def wait_until_replicated(self):
-        eventually("all replicas are up", lambda: self.pod(0).exec("ferrite", "ctl", "rule", "check", "--strict").returncode == 0)
+        eventually("all replicas are up", lambda: self.pod(0).exec("ferrite", "ctl", "placement", "rule", "check", "--strict").returncode == 0)

@@ -70,7 +70,7 @@ class ImageTest(unittest.TestCase):
         self.serve("server", "--api-version", "v2", env=INSECURE)
         ctl(self.entry, "keyspace", "create", "shop")
         ctl(self.entry, "--keyspace", "shop", "put", "greeting", "hello")
-        self.assertEqual(ctl(self.entry, "--keyspace", "shop", "get", "greeting"), "hello\n")
+        self.assertEqual(ctl(self.entry, "--keyspace", "shop", "get", "greeting"), "hello")
         self.assertEqual(probe(self.network.address), 0)
 
     def test_tls_permits_the_addresses(self) -> None:
@@ -83,7 +83,7 @@ class ImageTest(unittest.TestCase):
         node = ["--ca-path", files / "ca.pem", "--cert-path", files / "node.pem", "--key-path", files / "node.key"]
         ctl(self.entry, *node, "grants", "add", "app", "write", "--prefix", "")
         ctl(self.entry, *app, "put", "greeting", "hello")
-        self.assertEqual(ctl(self.entry, *app, "get", "greeting"), "hello\n")
+        self.assertEqual(ctl(self.entry, *app, "get", "greeting"), "hello")
 
     def test_without_permission_nothing_is_reachable(self) -> None:
         container = self.start()
@@ -137,11 +137,11 @@ class ImageTest(unittest.TestCase):
             command = service["entrypoint"] + service["command"]
             nodes.append(self.start(*command, entrypoint=[], network=network, volume=volume["source"]))
         ctl(entries[0], "put", "--txn", "greeting", "hello")
-        check = ["ferrite", "ctl", "rule", "check", "--strict"]
+        check = ["ferrite", "ctl", "placement", "rule", "check", "--strict"]
         eventually("all replicas are up", lambda: nodes[0].exec(*check).returncode == 0)
         nodes[0].kill()
         for entry in entries[1:]:
-            self.assertEqual(ctl(entry, "get", "--txn", "greeting"), "hello\n")
+            self.assertEqual(ctl(entry, "get", "--txn", "greeting"), "hello")
 
     def test_the_default_image_has_only_the_server(self) -> None:
         self.assert_has(self.image, ["ferrite"], "server.txt")

@@ -93,7 +93,7 @@ class Tenant:
     def __init__(self, name: str) -> None:
         self.name = name
         administer(f"keyspace create {name}")
-        administer(f"grant {name} write --keyspace {name}")
+        administer(f"grants add {name} write --keyspace {name}")
         # A job, its result, the lock and the report then lie in different regions.
         administer(f"region --txn --keyspace {name} --split-at lock --split-at report --split-at result")
         self.db = ferrite_client.open(BALANCER, text=True, keyspace=name, deadline=TIMEOUT_SECONDS, **tls_files(name))
@@ -171,10 +171,10 @@ def wait_for_progress(tenants: list[Tenant]) -> None:
 
 def main() -> None:
     names = [f"{node}=db.example.com" for node in NODES]
-    subprocess.run(["ferrite", "ctl", "certificates", *names, "admin", *TENANTS], check=True, capture_output=True)
+    subprocess.run(["ferrite", "ctl", "security", "certificates", *names, "admin", *TENANTS], check=True, capture_output=True)
     nodes = {name: start_node(name) for name in NODES}
     balancer = Process("haproxy", ["haproxy", "-db", "-f", "haproxy.cfg"])
-    administer("rule check --strict")
+    administer("placement rule check --strict")
     tenants = [Tenant(name) for name in TENANTS]
     for tenant in tenants:
         tenant.overtake()

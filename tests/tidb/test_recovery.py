@@ -35,7 +35,7 @@ def followed(pd: str, backups: Path) -> Iterator[None]:
         assert follower.returncode == 0
     finally:
         if job():
-            ctl(pd, "job", "forget", job()["id"], "--yes")
+            ctl(pd, "job", "remove", job()["id"], "--yes")
 
 
 @contextmanager
@@ -132,13 +132,13 @@ def test_a_cluster_is_recovered_with_its_ingested_indexes(cluster: Cluster, sql:
     fill(sql)
     with followed(pd, backups):
         with concurrent_writes(sql):
-            before_index = ctl(pd, "tso")[0]["ts"]
+            before_index = int(ctl(pd, "debug", "tso")[0]["ts"])
             sql("ALTER TABLE t ADD INDEX i (kind, name)")
-            during_index = (before_index + ctl(pd, "tso")[0]["ts"]) // 2
+            during_index = (before_index + int(ctl(pd, "debug", "tso")[0]["ts"])) // 2
         assert "ingest" in str(sql("ADMIN SHOW DDL JOBS 1"))
         sql("CREATE TABLE u (id INT PRIMARY KEY, kind INT, name VARCHAR(40), KEY (name))")
         sql("IMPORT INTO u FROM SELECT * FROM t")
-        rows, before_mistake = sql("SELECT * FROM t ORDER BY id"), ctl(pd, "tso")[0]["ts"]
+        rows, before_mistake = sql("SELECT * FROM t ORDER BY id"), int(ctl(pd, "debug", "tso")[0]["ts"])
         sql("DROP TABLE u")
         sql("DELETE FROM t WHERE kind = 1")
 

@@ -13,7 +13,7 @@ from conftest import BOOT_SECONDS, free_ports, running, tidb_command
 from harness import Sql, wait_until
 
 ETCD_PREFIXES = ["/tidb/", "tidb/", "/topology/", "/global/config/", "resource_group/"]
-GRANT = ["grant", "tidb", "write", "--prefix=m", "--prefix=t", *(f"--etcd-prefix={prefix}" for prefix in ETCD_PREFIXES)]
+GRANT = ["grants", "add", "tidb", "write", "--prefix=m", "--prefix=t", *(f"--etcd-prefix={prefix}" for prefix in ETCD_PREFIXES)]
 
 
 @dataclass
@@ -38,7 +38,7 @@ def tenant(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Tenant]:
     directory, ferrite = tmp_path_factory.mktemp("tenant"), os.environ["FERRITE"]
     pd_port, store_port, port, status_port = free_ports(4)
     tenant = Tenant(directory, f"127.0.0.1:{pd_port}", port)
-    subprocess.run([ferrite, "ctl", "certificates", f"--dir={directory}", "db", "admin", "tidb"], check=True)
+    subprocess.run([ferrite, "ctl", "security", "certificates", f"--dir={directory}", "db", "admin", "tidb"], check=True)
     (directory / "ferrite.toml").write_text("[security]\npeer-allowed-cn = ['db']\nadmin-allowed-cn = ['admin']\n")
     (directory / "tidb.toml").write_text(
         "[security]\ncluster-ssl-ca = 'ca.pem'\ncluster-ssl-cert = 'tidb.pem'\ncluster-ssl-key = 'tidb.key'\n"
@@ -107,7 +107,7 @@ def test_a_revocation_stops_a_running_tidb(tenant: Tenant) -> None:
     sql = Sql(tenant.port, "test")
     sql("CREATE TABLE kept (id INT PRIMARY KEY)")
     assert sql("SELECT * FROM kept") == []
-    assert tenant.ctl("revoke", "tidb")
+    assert tenant.ctl("grants", "remove", "tidb")
     with pytest.raises(pymysql.MySQLError, match="permission denied"):
         sql("SELECT * FROM kept")
     assert tenant.ctl(*GRANT)

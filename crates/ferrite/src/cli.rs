@@ -31,8 +31,8 @@ const EXAMPLES: &str = "\
 Examples:
   ferrite server                          a single-node database in ./ferrite-data
   ferrite playground --stores 3           three replicated stores in one process, on temporary data
-  ferrite ctl put --txn greeting hello    write a key
-  ferrite ctl get --txn greeting          read it
+  ferrite ctl put greeting hello          write a key
+  ferrite ctl get greeting                read it
 
 Exit codes: 0 done, 1 no (not found, not valid), 2 error.";
 

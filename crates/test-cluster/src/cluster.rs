@@ -271,7 +271,27 @@ impl Cluster {
 /// Parses the output of `ferrite ctl --json`, which has one object per line.
 pub fn rows(output: &Output) -> Vec<Value> {
     let text = std::str::from_utf8(&output.stdout).expect("text");
-    text.lines()
-        .map(|line| serde_json::from_str(line).expect("an object per line"))
-        .collect()
+    text.lines().map(row).collect()
+}
+
+/// Parses one object of `ferrite ctl --json`. Its IDs and timestamps become numbers, so that tests can compare them.
+pub fn row(text: &str) -> Value {
+    let mut row = serde_json::from_str(text).unwrap_or_else(|error| panic!("`{text}` is not JSON: {error}"));
+    parse_numbers("", &mut row);
+    row
+}
+
+fn parse_numbers(name: &str, value: &mut Value) {
+    // Their digits are text. The ID of a job has 16 hexadecimal digits.
+    let is_text = ["key", "value", "old_value", "start", "end", "primary", "name", "hex"].contains(&name);
+    match value {
+        Value::Array(values) => values.iter_mut().for_each(|value| parse_numbers(name, value)),
+        Value::Object(fields) => fields.iter_mut().for_each(|(name, value)| parse_numbers(name, value)),
+        Value::String(text) if !is_text && text.len() != 16 && !name.contains("checksum") => {
+            if let Ok(number) = text.parse::<u64>() {
+                *value = number.into();
+            }
+        }
+        _ => {}
+    }
 }

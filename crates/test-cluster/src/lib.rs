@@ -21,7 +21,7 @@ mod small_disk;
 use std::time::Duration;
 
 pub use agent::Agent;
-pub use cluster::{Cluster, rows};
+pub use cluster::{Cluster, row, rows};
 pub use ctl::Ctl;
 pub use http::{Request, Response, get};
 pub use http_api::{HttpApi, HttpResponse};

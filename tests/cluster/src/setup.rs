@@ -68,7 +68,7 @@ impl Setup {
 
     /// Disables leader balancing and makes each store lead one region. Returns the store IDs in region order.
     pub async fn spread_leaders(&self) -> Vec<u64> {
-        let output = self.cluster.ctl(&["scheduler", "remove", "balance-leader"]);
+        let output = self.cluster.ctl(&["placement", "scheduler", "remove", "balance-leader"]);
         assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
         let stores = self.cluster.stores().into_iter();
         let stores: Vec<u64> = stores.map(|node| self.cluster.nodes[node].store_id()).collect();
@@ -85,7 +85,9 @@ impl Setup {
             let is_there = region["leader"] == store;
             if !is_there {
                 let (region, store) = (region["id"].to_string(), store.to_string());
-                let _under_way = self.cluster.ctl(&["operator", "add", "transfer-leader", &region, &store]);
+                let _under_way = self
+                    .cluster
+                    .ctl(&["placement", "operator", "add", "transfer-leader", &region, &store]);
             }
             is_there
         })

@@ -128,10 +128,10 @@ func (c *cluster) endpoints() (addrs []string) {
 // settle waits until there are regions, and each has the copies that it should.
 func (c *cluster) settle() {
 	eventually(c.t, "every region is on all stores", func() error {
-		if _, err := c.try("region", "--key", "k"); err != nil {
+		if _, err := c.try("region", "--raw", "--key", "k"); err != nil {
 			return err
 		}
-		_, err := c.try("rule", "check", "--strict")
+		_, err := c.try("placement", "rule", "check", "--strict")
 		return err
 	})
 }

@@ -17,7 +17,7 @@ func TestMixedData(t *testing.T) {
 	require.NoError(t, raw.BatchPut(ctx, rawKeys, rawKeys))
 	d.write("v", txnKeys...)
 	must(d.SplitRegions(ctx, bs("m"), false, nil))
-	c.ctl("region", "--split-at", "session:00100", "--split-at", "session:00200", "--split-at", "session:00300")
+	c.ctl("region", "--raw", "--split-at", "session:00100", "--split-at", "session:00200", "--split-at", "session:00300")
 
 	// The first client has cached the regions from before the splits.
 	for _, d := range []db{d, {c.txns(), t}} {

@@ -20,7 +20,7 @@ func TestRaw(t *testing.T) {
 			client := c.raw(rawkv.WithAPIVersion(version))
 			// The client has seen the one region, so that it must learn of the parts.
 			require.Nil(t, must(client.Get(ctx, b("nothing"))))
-			split, prefix := []string{"region", "--split-at", "r0300", "--split-at", "r0600", "--split-at", "r0601"}, ""
+			split, prefix := []string{"region", "--raw", "--split-at", "r0300", "--split-at", "r0600", "--split-at", "r0601"}, ""
 			if name == "v2" {
 				split, prefix = append(split, "--keyspace", "0"), "r\x00\x00\x00"
 			}

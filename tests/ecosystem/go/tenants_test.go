@@ -20,7 +20,7 @@ const denied = "permission denied"
 // startTenants starts a cluster with TLS, which is open until its first grant to a, b or reader.
 func startTenants(t *testing.T, version string) *cluster {
 	dir := t.TempDir()
-	require.NoError(t, ferrite("ctl", "certificates", "--dir", dir, "db", "ops", "a", "b", "reader").Run())
+	require.NoError(t, ferrite("ctl", "security", "certificates", "--dir", dir, "db", "ops", "a", "b", "reader").Run())
 	settings := filepath.Join(dir, "ferrite.toml")
 	text := "[security]\nopen-access = true\npeer-allowed-cn = ['db']\nadmin-allowed-cn = ['ops']\n"
 	require.NoError(t, os.WriteFile(settings, b(text), 0o600))
@@ -64,9 +64,9 @@ func TestTenantsInKeyspaces(t *testing.T) {
 	// A client must look a keyspace up by name, so these connect before the grants are enforced.
 	aInB, aInBTxns := c.tenant("a", "b")
 	bInA, bInATxns := c.tenant("b", "a")
-	c.ctl("grant", "a", "write", "--keyspace", "a")
-	c.ctl("grant", "b", "write", "--keyspace", "b")
-	c.ctl("grant", "reader", "read", "--keyspace", "a")
+	c.ctl("grants", "add", "a", "write", "--keyspace", "a")
+	c.ctl("grants", "add", "b", "write", "--keyspace", "b")
+	c.ctl("grants", "add", "reader", "read", "--keyspace", "a")
 
 	raw, d := c.tenant("a", "a")
 	must(d.SplitRegions(ctx, bs("m", "scan0100", "scan0500"), false, nil))
@@ -101,15 +101,15 @@ func TestTenantsInKeyspaces(t *testing.T) {
 func TestTenantsUnderPrefixes(t *testing.T) {
 	c := startTenants(t, "v1")
 	prefix := func(name string) string { return "customers/" + name + "/" }
-	c.ctl("grant", "a", "write", "--prefix", prefix("a"))
-	c.ctl("grant", "b", "write", "--prefix", prefix("b"))
+	c.ctl("grants", "add", "a", "write", "--prefix", prefix("a"))
+	c.ctl("grants", "add", "b", "write", "--prefix", prefix("b"))
 	for name, other := range map[string]string{"a": "b", "b": "a"} {
 		raw, d := c.tenant(name, "")
 		keys, end := numbered(prefix(name), 300), b(prefix(name)+"z")
 		require.NoError(t, raw.BatchPut(ctx, keys, keys))
 		d.write("v", keys...)
 		// The clients have cached the regions from before these splits.
-		c.ctl("region", "--split-at", prefix(name)+"0100", "--split-at", prefix(other)+"0150")
+		c.ctl("region", "--raw", "--split-at", prefix(name)+"0100", "--split-at", prefix(other)+"0150")
 		c.ctl("region", "--txn", "--split-at", prefix(name)+"0200", "--split-at", prefix(other)+"0250")
 		found, _, err := raw.Scan(ctx, keys[0], end, 1000)
 		require.NoError(t, err)

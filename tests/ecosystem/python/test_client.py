@@ -24,7 +24,7 @@ class Playground(unittest.TestCase):
         return [pd]
 
     def test_raw(self):
-        client = RawClient.connect(self.start())
+        client = RawClient.connect(self.start("--raw"))
         client.batch_put(dict(PAIRS))
         self.assertEqual(sorted(client.batch_get(KEYS + [b"absent"])), PAIRS)
         self.assertEqual(client.scan(KEYS[400], KEYS[600], 1000), PAIRS[400:600])

@@ -66,9 +66,9 @@ pub fn ctl_command(program: &str, pd: &str, tls_flags: &str) -> String {
 /// Returns two lines that write and read a key, which is transactional if the API has such keys.
 pub fn ctl_examples(ctl: &str, api: ApiVersion) -> String {
     let flags = match api {
-        ApiVersion::V1 => "--txn ",
+        ApiVersion::V1 => "",
         ApiVersion::V1Ttl => "",
-        ApiVersion::V2 => "--keyspace DEFAULT --txn ",
+        ApiVersion::V2 => "--keyspace DEFAULT ",
     };
     format!("  {ctl}put {flags}greeting hello\n  {ctl}get {flags}greeting\n")
 }
@@ -95,7 +95,7 @@ mod tests {
             ":20160",
             "http://127.0.0.1:20180/",
             "/data",
-            "ferrite ctl put --txn greeting",
+            "ferrite ctl put greeting",
         ] {
             assert!(text.contains(part), "{part}: {text}");
         }
@@ -105,7 +105,7 @@ mod tests {
         assert!(
             summary
                 .render()
-                .contains("ctl --pd-addr db:1 get --keyspace DEFAULT --txn greeting")
+                .contains("ctl --pd-addr db:1 get --keyspace DEFAULT greeting")
         );
         (summary.store, summary.has_tls) = (None, true);
         assert!(summary.render().contains("ctl --pd-addr db:1 --profile FILE status"));

@@ -10,10 +10,9 @@ mod monitoring;
 mod recovery;
 mod security;
 
-use serde_json::Value;
 use test_cluster::Cluster;
 
 fn timestamp(cluster: &Cluster) -> u64 {
-    let row: Value = serde_json::from_str(&cluster.must_run("tso --json")).unwrap();
+    let row = test_cluster::row(&cluster.must_run("debug tso --json"));
     row["ts"].as_u64().unwrap()
 }

@@ -73,7 +73,7 @@ fn pages_and_batches_read_one_snapshot() {
 }
 
 #[test]
-fn a_commit_fails_if_and_only_if_a_read_has_changed() {
+fn a_commit_fails_if_and_only_if_a_key_that_it_read_or_writes_has_changed() {
     let (_cluster, api) = start();
     let delete = |key| json!({"op": "delete", "key": key});
     for (read, change, conflicts) in [
@@ -85,7 +85,7 @@ fn a_commit_fails_if_and_only_if_a_read_has_changed() {
         (json!({"prefix": "k/"}), put("k0", "outside"), false),
         (json!({"start": "z"}), put("z1", "beside the written key"), true),
         (json!({"prefix": "k/"}), delete("k/30"), true),
-        (json!({"key": "a"}), put("z", "not read"), false),
+        (json!({"key": "a"}), put("z", "written, but not read"), true),
         (json!({"key": "z"}), put("z1", "not read"), false),
     ] {
         let ts = api.must("timestamp", json!({}))["ts"].take();

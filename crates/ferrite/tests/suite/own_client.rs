@@ -61,7 +61,7 @@ async fn hot_region_is_split() {
     let pairs = (0..1000).map(|number| (key(number), "value"));
     client.batch_put(pairs).await.expect("batch put");
     let split_keys = || -> Vec<String> {
-        let out = cluster.must_ctl(&["region", "--json"]);
+        let out = cluster.must_ctl(&["region", "--json", "--escaped"]);
         let parse = |line: &str| serde_json::from_str::<serde_json::Value>(line).expect("an object a line");
         let start = |region: serde_json::Value| region["start"].as_str().unwrap_or_default().to_owned();
         out.lines().map(parse).map(start).filter(|start| !start.is_empty()).collect()
@@ -86,14 +86,14 @@ async fn hot_region_is_split() {
 fn ctl_swaps_deletes_ranges_and_compacts() {
     let cluster = Cluster::one(&[]);
     let run = |line: &str| {
-        let (code, out, _) = cluster.new_ctl().line(line).texts();
+        let (code, out, _) = cluster.new_ctl().line(line).line("--raw").texts();
         (code, out)
     };
     let done = (0, String::new());
-    assert_eq!(run("cas a 1 --expect-absent"), done);
-    assert_eq!(run("cas a 2 --expect 0"), (1, "1\n".into()));
-    assert_eq!(run("cas a 2 --expect 1"), done);
-    assert_eq!(run("cas b --delete --expect 1").0, 1);
+    assert_eq!(run("put a 1 --expect-absent"), done);
+    assert_eq!(run("put a 2 --expect 0"), (1, "1".into()));
+    assert_eq!(run("put a 2 --expect 1"), done);
+    assert_eq!(run("del b --expect 1").0, 1);
 
     let file = tempfile::NamedTempFile::new().expect("a temporary file");
     std::fs::write(file.path(), b"\xff\\n\r\n").expect("write");
@@ -102,17 +102,20 @@ fn ctl_swaps_deletes_ranges_and_compacts() {
     }
     assert_eq!(run("get --hex 63"), (0, "ff5c6e0d0a\n".into()));
     assert_eq!(run("put d --value-file /no/such/file").0, 2);
-    assert_eq!(run("del-range --prefix b").0, 2);
-    assert_eq!(run("del-range c b --yes").0, 2);
+    assert_eq!(run("del --prefix b").0, 2);
+    assert_eq!(run("del --start c --end b --yes").0, 2);
     assert_eq!(run("scan --keys-only").1, "a\nb1\nb2\nc\n");
-    assert_eq!(run("del-range --prefix b --yes"), done);
+    assert_eq!(run("del --prefix b --yes"), done);
 
     assert_eq!(run("region --split-at b").0, 0);
-    assert_eq!(run("compact --store 99999").0, 2);
+    cluster.new_ctl().line("data compact --store 99999").must_exit(2);
     let tables = cluster.nodes[0].data_dir().join("store/engine/raw-default/tables");
     let sst_count = || std::fs::read_dir(&tables).expect("the directory exists").count();
     assert_eq!(sst_count(), 0);
-    assert_eq!(cluster.ctl_json(&["compact"])[0]["store"], cluster.nodes[0].store_id());
+    assert_eq!(
+        cluster.ctl_json(&["data", "compact"])[0]["store"],
+        cluster.nodes[0].store_id()
+    );
     assert!(sst_count() > 0);
     assert_eq!(run("scan --keys-only").1, "a\nc\n");
     assert!(cluster.nodes[0].metric("ferrite_raftstore_region_events_total{kind=\"split\"}") >= 1.0);
@@ -122,23 +125,25 @@ fn ctl_swaps_deletes_ranges_and_compacts() {
 fn ctl_reads_writes_and_inspects_the_cluster() {
     let cluster = Cluster::one(&[]);
     let done = |line: &[&str]| cluster.must_ctl(line);
-    done(&["put", "a", r"line\n\xff"]);
-    done(&["put", "b", "2"]);
+    done(&["put", "--escaped", "a", r"line\n\xff"]);
+    done(&["put", "b", r"C:\new"]);
     done(&["put", "--hex", "6300", "33"]);
-    assert_eq!(done(&["get", "a"]), "line\\n\\xff\n");
+    assert_eq!(cluster.ctl(&["get", "a"]).stdout, b"line\n\xff");
+    assert_eq!(done(&["get", "b"]), r"C:\new");
+    assert_eq!(done(&["get", "--escaped", "a"]), "line\\n\\xff\n");
     assert_eq!(done(&["get", "--hex", "6300"]), "33\n");
-    assert_eq!(done(&["get", "a", "--json"]), "{\"value\":\"line\\\\n\\\\xff\"}\n");
-    assert_eq!(done(&["scan"]), "a\tline\\n\\xff\nb\t2\nc\\x00\t3\n");
-    assert_eq!(done(&["scan", "--reverse", "--limit", "2", "--keys-only"]), "c\\x00\nb\n");
-    assert_eq!(done(&["scan", "b", "c"]), "b\t2\n");
-    assert_eq!(done(&["scan", "--prefix", "c"]), "c\\x00\t3\n");
+    assert_eq!(cluster.ctl_json(&["get", "a"])[0]["value"]["hex"], "6c696e650aff");
+    assert_eq!(done(&["scan", "--escaped"]), "a\tline\\n\\xff\nb\tC:\\\\new\nc\\x00\t3\n");
+    assert_eq!(done(&["scan", "--reverse", "--limit", "2", "--keys-only"]), "c\0\nb\n");
+    assert_eq!(done(&["scan", "--start", "b", "--end", "c"]), "b\tC:\\new\n");
+    assert_eq!(done(&["scan", "--prefix", "c"]), "c\0\t3\n");
     done(&["del", "a"]);
     assert_eq!(
         cluster.new_ctl().args(["get", "a"]).texts(),
         (1, String::new(), "not found\n".into())
     );
 
-    let json = |line: &[&str]| -> serde_json::Value { serde_json::from_str(&done(line)).expect("one object") };
+    let json = |line: &[&str]| test_cluster::row(&done(line));
     let store = json(&["store", "--json"]);
     assert_eq!(store["state"], "up");
     let id = store["id"].to_string();
@@ -150,10 +155,10 @@ fn ctl_reads_writes_and_inspects_the_cluster() {
     assert_eq!(cluster.new_ctl().args(["region", "99999"]).texts().0, 1);
     assert!(done(&["region"]).starts_with("ID"));
     assert_eq!(json(&["member", "--json"])["role"], "leader");
-    let ts = || json(&["tso", "--json"])["ts"].as_u64().expect("a number");
+    let ts = || json(&["debug", "tso", "--json"])["ts"].as_u64().expect("a number");
     assert!(ts() < ts());
 
-    let (code, out, err) = cluster.new_ctl().args(["get", r"bad\q"]).texts();
+    let (code, out, err) = cluster.new_ctl().args(["get", "--escaped", r"bad\q"]).texts();
     assert_eq!((code, out.as_str()), (2, ""));
     assert!(err.contains("cannot be read"), "{err}");
 }

@@ -321,7 +321,7 @@ fn one_of_three_combined_nodes() {
     let mut cluster = Cluster::start(&[Part::Both; 3], &[]);
     let mut copy = Cluster::stopped(Host::on_loopback(1), &[Part::Both], &[]);
     cluster.nodes[2].stop();
-    cluster.must_ctl(&["tso"]);
+    cluster.must_ctl(&["debug", "tso"]);
     must_reject_with(&mut cluster.nodes[2], "", LONG_LEASE, "raft.lease = 4000ms");
 
     fs::create_dir_all(copy.nodes[0].data_dir()).unwrap();

@@ -442,7 +442,7 @@ async fn regions_split_while_stores_are_killed() {
         assert!(MonoTime::now() < deadline, "regions did not split:\n{}", cluster.logs());
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
-    cluster.must_ctl(&["region", "--split-at", "record-00000042x"]);
+    cluster.must_ctl(&["region", "--raw", "--split-at", "record-00000042x"]);
     assert!(regions(&cluster).iter().any(|region| region["start"] == "record-00000042x"));
     // Read with a new client, and with one whose region cache is stale.
     for reader in [connect(&cluster).await, client] {

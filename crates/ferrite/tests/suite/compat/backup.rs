@@ -31,7 +31,7 @@ async fn format_1_is_restored() {
     );
     assert_eq!(raw_pairs, pairs(&[("expires", "in a century"), ("plain", "\0\n")]));
     assert!(matches!(raw.ttl("expires").await.unwrap(), Some(Ttl::Left(_))));
-    let rules = cluster.ctl_json(&["rule", "list", "--timeout", "30s"]);
+    let rules = cluster.ctl_json(&["placement", "rule", "list", "--timeout", "30s"]);
     assert!(rules.iter().any(|rule| rule.to_string().contains("archive")), "{rules:?}");
 
     must_exit(&Cluster::one(&[]), &["restore", "--from", url], 2, "--api-version v2");

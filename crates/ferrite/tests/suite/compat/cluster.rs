@@ -78,9 +78,12 @@ async fn check(release: &str, addresses: Addresses) {
     if has(release, EXPIRIES) {
         let (key, _, expires_at) = EXPIRING;
         let snapshot = clients.1.snapshot(clients.1.timestamp().await.unwrap());
-        assert_eq!(snapshot.get_entry(key).await.unwrap().unwrap().expires_at, Some(expires_at));
+        assert_eq!(
+            snapshot.get_entry(key).await.unwrap().unwrap().expires_at_ms(),
+            Some(expires_at * 1000)
+        );
         let fenced = clients.0.put(STANDBY, "late").await.unwrap_err();
-        assert_eq!(fenced.abort_kind(), Some(client::AbortKind::Fenced), "{fenced}");
+        assert_eq!(fenced.last_code(), Some(client::ErrorCode::Fenced), "{fenced}");
     }
     if has(release, SCHEDULES) {
         assert!(site.cluster.must_run("backup schedule").contains("nightly"));
@@ -132,10 +135,7 @@ fn must_catch_up(site: &Site) {
     let cluster = &site.cluster;
     let region_of = |key: &str| {
         let region = cluster.must_run(&format!("region --json --txn --key {key}"));
-        format!(
-            "region_id={} ",
-            serde_json::from_str::<serde_json::Value>(&region).unwrap()["id"]
-        )
+        format!("region_id={} ", test_cluster::row(&region)["id"])
     };
     let is_equal = || cluster.run("region --compare").status.success();
     test_cluster::Wait::up_to(4 * TIMEOUT).must_hold("all replicas are equal", is_equal);
@@ -165,7 +165,7 @@ async fn complete_restore(site: &Site, release: &str) {
     };
     must_have_half_of_the_restore(&site.cluster).await;
     assert_eq!(is_unfinished(), has(release, FOLLOWERS));
-    let outcome: serde_json::Value = serde_json::from_str(&site.restore(ferrite()).must_succeed()).unwrap();
+    let outcome = test_cluster::row(&site.restore(ferrite()).must_succeed());
     // Without a job, the restore starts over.
     assert_eq!(outcome["resumed_files"] == 1, has(release, FOLLOWERS), "{outcome}");
     assert!(!is_unfinished());

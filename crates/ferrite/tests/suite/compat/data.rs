@@ -135,9 +135,9 @@ async fn check_fixture(release: &str, version: &str) {
 
 /// The releases before 0.3.0 record no range deletions, so a watch can start only after the upgrade.
 async fn check_watches(client: &TxnClient) {
-    let first_batch = async |after| {
+    let first_batch = async |after: base::Ts| {
         let options = WatchOptions {
-            after: Some(after),
+            after: Some(after.into()),
             progress_interval: Duration::ZERO,
             ..WatchOptions::default()
         };

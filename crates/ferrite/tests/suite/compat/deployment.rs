@@ -63,7 +63,7 @@ fn write_fixtures() {
     fs::copy(dir.join("shop.profile"), dir.join("leaked.profile")).unwrap();
     for line in [
         &format!("tenant replace shop {DAYS}"),
-        "grant auditor read --keyspace shop",
+        "grants add auditor read --keyspace shop",
         "put --txn greeting hello --keyspace shop",
         "backup schedule create nightly --to offsite --every 24h --continuous --keep 14d",
         &format!("backup create --to {}/backup", dir.display()),
@@ -111,7 +111,7 @@ fn released_profiles_schedules_grants_and_revocations_work() {
         }
         as_admin(&restored, &format!("restore --from {}/backup", dir.display()));
         for cluster in [&upgraded, &restored] {
-            assert_eq!(ctl_as("shop", ferrite(), dir, cluster, "get --txn greeting"), "hello\n");
+            assert_eq!(ctl_as("shop", ferrite(), dir, cluster, "get greeting"), "hello");
         }
         if level_of(release) >= 6 {
             for cluster in [&upgraded, &restored] {

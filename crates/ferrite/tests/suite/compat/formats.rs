@@ -62,12 +62,17 @@ async fn write_fixtures() {
         let (raw, txn) = connect(&cluster, api("v2")).await;
         if level_of(release) >= 4 {
             raw.put("blob", blob(release)).await.unwrap();
+            let [expires_at, exactly] =
+                [EXPIRES_AT * 1000, EXPIRES_AT_MS].map(|ms| std::time::UNIX_EPOCH + Duration::from_millis(ms));
             let mut puts = vec![
-                Mutation::put("blob", blob(release)).until(EXPIRES_AT),
-                Mutation::put("short", "1").until(EXPIRES_AT),
+                Mutation::put("blob", blob(release)).with_ttl(expires_at),
+                Mutation::put("short", "1").with_ttl(expires_at),
             ];
-            puts.extend((level_of(release) >= 5).then(|| Mutation::put("exact", "2").until_ms(EXPIRES_AT_MS)));
-            assert!(matches!(txn.apply(vec![], puts).await.unwrap(), Applied::Committed { .. }));
+            puts.extend((level_of(release) >= 5).then(|| Mutation::put("exact", "2").with_ttl(exactly)));
+            assert!(matches!(
+                txn.try_apply(vec![], puts).await.unwrap(),
+                Applied::Committed { .. }
+            ));
         }
         for round in 0..ROUNDS {
             raw.batch_put(pairs("raw", round)).await.unwrap();
@@ -75,7 +80,11 @@ async fn write_fixtures() {
             txn.write(changes.into(), TxnOptions::default()).await.unwrap();
             // The later rounds are only in the WAL and in newer SSTs.
             if round == ROUNDS / 2 {
-                run(&["compact"]);
+                run(if level_of(release) >= 6 {
+                    &["data", "compact"]
+                } else {
+                    &["compact"]
+                });
             }
         }
         rustix::process::kill_process(Pid::from_child(&follower), Signal::TERM).unwrap();
@@ -108,12 +117,12 @@ async fn must_have_data(cluster: &Cluster, release: &str) {
         assert_eq!(raw.get("blob").await.unwrap(), Some(blob(release)));
         for (key, value) in [("blob", blob(release)), ("short", "1".into())] {
             let entry = snapshot.get_entry(key).await.unwrap().unwrap();
-            assert_eq!((entry.value, entry.expires_at), (value, Some(EXPIRES_AT)));
+            assert_eq!((entry.expires_at_ms(), entry.value), (Some(EXPIRES_AT * 1000), value));
         }
     }
     if level_of(release) >= 5 {
-        let exact = snapshot.get_exact_entry("exact").await.unwrap().unwrap();
-        assert_eq!((exact.entry.value, exact.expires_at_ms), ("2".into(), Some(EXPIRES_AT_MS)));
+        let exact = snapshot.get_entry("exact").await.unwrap().unwrap();
+        assert_eq!((exact.expires_at_ms(), exact.value), (Some(EXPIRES_AT_MS), "2".into()));
     }
 }
 

@@ -7,7 +7,7 @@ use super::timestamp;
 #[test]
 fn a_killed_node_recovers_its_tables_and_its_log() {
     let mut cluster = Cluster::one(&[]);
-    for line in ["put a 1", "put b 1", "put c 1", "compact", "put b 2", "del c"] {
+    for line in ["put a 1", "put b 1", "put c 1", "data compact", "put b 2", "del c"] {
         cluster.must_run(line);
     }
     cluster.restart_with(0, &[]);
@@ -22,7 +22,7 @@ fn split_regions_survive_the_loss_of_each_store() {
     for store in cluster.stores() {
         cluster.must_run(&format!("put {store} before"));
         cluster.nodes[store].kill();
-        assert_eq!(cluster.must_run(&format!("get {store}")), "before\n");
+        assert_eq!(cluster.must_run(&format!("get {store}")), "before");
         cluster.must_run(&format!("put {store} after"));
         cluster.restart_with(store, &[]);
     }
@@ -39,7 +39,7 @@ fn pd_keeps_its_keyspaces_and_its_clock_through_the_loss_of_each_member() {
         let before = timestamp(&cluster);
         cluster.nodes[member].kill();
         assert!(timestamp(&cluster) > before);
-        assert_eq!(cluster.must_run("--keyspace shop get --txn a"), "1\n");
+        assert_eq!(cluster.must_run("--keyspace shop get --txn a"), "1");
         cluster.restart_with(member, &[]);
     }
 }

@@ -65,14 +65,14 @@ async fn a_new_tenant_connects_with_its_profile() {
     options.deadline *= 12;
     let client = RawClient::connect(&profile.endpoints, options).await.unwrap();
     client.put("raw", "value").await.unwrap();
-    assert_eq!(cluster.must_run("--keyspace shop get raw"), "value\n");
+    assert_eq!(cluster.must_run("--keyspace shop get --raw raw"), "value");
 
     // A renewal keeps a grant that was reduced.
     let before = fs::read(&profile.path).unwrap();
-    cluster.must_run("grant shop read --keyspace shop");
+    cluster.must_run("grants add shop read --keyspace shop");
     ctl_as("admin", &dir, "tenant create shop", 0);
     assert_ne!(fs::read(&profile.path).unwrap(), before);
-    assert_eq!(ctl_as("shop", &dir, "get --txn greeting", 0), "hello\n");
+    assert_eq!(ctl_as("shop", &dir, "get --txn greeting", 0), "hello");
     assert!(ctl_as("shop", &dir, "put greeting bye", 2).contains("permission denied"));
 
     ferrite(&dir, "ctl security certificates --dir other/certificates admin", 0);
@@ -170,13 +170,13 @@ fn a_tenant_gets_no_access_by_accident() {
     let admin = fs::read_to_string(path("admin")).unwrap();
     fs::write(path("admin"), format!("keyspace = shop\n{admin}")).unwrap();
     fs::write(path("quoted"), format!("keyspace = 'shop'\n{admin}")).unwrap();
-    assert!(ctl_as("quoted", &dir, "tso", 2).contains("line 1 has quotes"));
+    assert!(ctl_as("quoted", &dir, "debug tso", 2).contains("line 1 has quotes"));
     ctl_as("admin", &dir, "tenant create bank", 0);
     assert_eq!(Profile::load(path("bank")).unwrap().keyspace.unwrap(), "bank");
 
     ctl_as("admin", &dir, "tenant create teller --keyspace bank", 0);
     fs::remove_file(path("teller")).unwrap();
-    cluster.must_run("revoke bank");
+    cluster.must_run("grants remove bank");
     ferrite(&dir, "bundle create planned", 0);
     let grants = cluster.must_run("grants");
     for (name, reason) in [
@@ -190,16 +190,22 @@ fn a_tenant_gets_no_access_by_accident() {
     for (line, reason) in [
         ("tenant create bank", "tenant replace bank"),
         ("tenant replace bnak", "check the name"),
-        ("certificates revoke admin.profile", "own certificate"),
-        ("certificates revoke --name node --force", "would lock out"),
-        ("certificates revoke certificates/ca.pem", "not the certificate of a client"),
-        ("certificates revoke --name bank --keep admin.profile", "not a certificate of"),
+        ("security certificates revoke admin.profile", "own certificate"),
+        ("security certificates revoke --name node --force", "would lock out"),
+        (
+            "security certificates revoke certificates/ca.pem",
+            "not the certificate of a client",
+        ),
+        (
+            "security certificates revoke --name bank --keep admin.profile",
+            "not a certificate of",
+        ),
     ] {
         let error = ctl_as("admin", &dir, line, 2);
         assert!(error.contains(reason), "{line}: {error}");
     }
     assert_eq!(cluster.must_run("grants"), grants);
-    assert_eq!(cluster.must_run("certificates revoked --json"), "");
+    assert_eq!(cluster.must_run("security certificates revoked --json"), "");
 
     ctl_as("admin", &dir, "tenant replace bank", 0);
     ctl_as("bank", &dir, "put a 1", 0);

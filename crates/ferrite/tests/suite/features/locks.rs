@@ -129,7 +129,7 @@ async fn check_paused_holder(cluster: &Cluster, client: &TxnClient) {
     paused.signal(Signal::CONT);
     assert_eq!(paused.exit_code(), Some(2));
     let guards = vec![lease.guard(), Check::value("leader", paused.guard.clone())];
-    let applied = client.apply(guards, Vec::new()).await.unwrap();
+    let applied = client.try_apply(guards, Vec::new()).await.unwrap();
     assert!(matches!(applied, Applied::CheckFailed { index: 1, .. }), "{applied:?}");
 
     assert!(client.try_lock("leader", options.clone()).await.unwrap().is_none());
@@ -157,10 +157,10 @@ async fn check_guarded_counter(cluster: &Cluster, client: &TxnClient) {
         .lock("busy", LeaseOptions::new(Duration::from_secs(3600)))
         .await
         .unwrap();
-    let batches = (0..BATCHES).map(|_| client.apply(vec![lease.guard()], vec![Mutation::add("total", 1)]));
+    let batches = (0..BATCHES).map(|_| client.try_apply(vec![lease.guard()], vec![Mutation::add("total", 1)]));
     try_join_all(batches).await.unwrap();
     client.settled().await;
-    assert_eq!(cluster.must_run("get --txn total"), format!("{BATCHES}\n"));
-    let records = cluster.must_run("mvcc busy --json");
+    assert_eq!(cluster.must_run("get --txn total"), BATCHES.to_string());
+    let records = cluster.must_run("debug mvcc busy --json");
     assert!(records.matches(r#":"lock""#).count() < BATCHES, "{records}");
 }

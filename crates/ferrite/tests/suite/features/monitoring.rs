@@ -16,7 +16,7 @@ fn a_node_reports_its_health_and_its_requests() {
     cluster.wait_until("the status is healthy", is_healthy).unwrap();
 
     let before = node.metric(PUTS);
-    cluster.must_run("put a 1");
+    cluster.must_run("put --raw a 1");
     let is_counted = || node.metric(PUTS) > before;
     cluster.wait_until("the put is counted", is_counted).unwrap();
 }

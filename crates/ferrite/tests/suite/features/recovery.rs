@@ -78,11 +78,11 @@ fn a_flashback_undoes_recent_writes() {
 #[test]
 fn a_standby_follows_its_source_and_accepts_writes_once_promoted() {
     let (source, standby, dir) = (with_data(), Cluster::one(&[]), tempfile::tempdir().unwrap());
-    let follow = format!("migrate --txn --follow --from {}", source.endpoints()[0]);
+    let follow = format!("standby follow --txn --from {}", source.endpoints()[0]);
     while_following(&standby, &follow, "following the source", dir.path(), || change(&source));
     drop(source);
     assert!(!standby.run("put --txn new 3").status.success());
-    standby.must_run("promote --yes");
+    standby.must_run("standby promote --yes");
     assert_eq!(standby.must_run("scan --txn"), AFTER);
     standby.must_run("put --txn new 3");
 }

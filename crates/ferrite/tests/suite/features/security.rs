@@ -34,7 +34,7 @@ fn a_tenant_reaches_only_its_keyspace_and_denials_are_audited() {
     let cluster = Cluster::one(&[&args[..], &flags(&node)].concat());
     cluster.must_run("keyspace create shop");
     cluster.must_run("keyspace create bank");
-    cluster.must_run("--keyspace shop grant tenant write");
+    cluster.must_run("--keyspace shop grants add tenant write");
     cluster.must_run("grants on");
 
     let as_tenant = |line: &str| cluster.ctl_bare(&Vec::from_iter(flags(&tenant).into_iter().chain(line.split(' '))));
@@ -64,7 +64,7 @@ fn a_master_key_keeps_values_out_of_all_files() {
         fs::write(&config, format!("[server]\ndisk-reserve = '1MiB'\n{section}")).unwrap();
         let mut cluster = Cluster::one(&["--config", config.to_str().unwrap()]);
         cluster.must_run(&format!("put card {VALUE}"));
-        cluster.must_run("compact");
+        cluster.must_run("data compact");
         cluster.nodes[0].kill();
         assert_eq!(any_file_contains(cluster.nodes[0].data_dir(), VALUE), is_readable);
         cluster.start_all();

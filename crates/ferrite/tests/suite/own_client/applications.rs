@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use client::{AbortKind, Applied, Check, ClientOptions, Entry, Error, Mutation, ScanOptions, TxnClient};
+use client::{Applied, Check, ClientOptions, Entry, Error, ErrorCode, Mutation, ScanOptions, TxnClient};
 use futures::TryStreamExt;
 use futures::future::join_all;
 use test_cluster::{Cluster, TIMEOUT};
@@ -33,13 +33,13 @@ async fn batches_mean_the_same_in_one_region_and_in_two() {
 async fn check_conditions(client: &TxnClient, name: &'static str, counter: &'static str) -> Entry {
     let register = || {
         let mutations = vec![Mutation::put(name, "ada").with_ttl(HOUR), Mutation::add(counter, 1)];
-        client.apply(vec![Check::absent(counter), Check::absent(name)], mutations)
+        client.try_apply(vec![Check::absent(counter), Check::absent(name)], mutations)
     };
     let applied = register().await.unwrap();
     let entry = client.get_entry(name).await.unwrap().expect("it was put");
     let (commit_ts, counters) = (entry.commit_ts, vec![1]);
     assert_eq!(applied, Applied::Committed { commit_ts, counters });
-    assert!(entry.expires_at > Some(commit_ts.physical_ms() / 1000 + 3000), "{entry:?}");
+    assert!(entry.expires_at_ms() > Some(commit_ts.physical_ms() + 3_000_000), "{entry:?}");
     let current = client.get_entry(counter).await.unwrap();
     assert_eq!(register().await.unwrap(), Applied::CheckFailed { index: 0, current });
     entry
@@ -49,17 +49,17 @@ async fn check_counter_errors(client: &TxnClient, name: &Entry, counter: &'stati
     let cases = [
         (
             [Mutation::delete(counter), Mutation::min(name.key.clone(), 1)],
-            AbortKind::NotNumeric,
+            ErrorCode::NotNumeric,
         ),
         (
             [Mutation::delete(name.key.clone()), Mutation::add(counter, i64::MAX)],
-            AbortKind::Overflow,
+            ErrorCode::Overflow,
         ),
     ];
     for (mutations, kind) in cases {
         let unchanged = Check::commit_ts(name.key.clone(), name.commit_ts);
-        let error = client.apply(vec![unchanged], mutations.into()).await.unwrap_err();
-        assert_eq!(error.abort_kind(), Some(kind), "{error}");
+        let error = client.try_apply(vec![unchanged], mutations.into()).await.unwrap_err();
+        assert_eq!(error.last_code(), Some(kind), "{error}");
     }
 }
 
@@ -67,7 +67,9 @@ async fn check_counter_errors(client: &TxnClient, name: &Entry, counter: &'stati
 async fn check_contended_counter(client: &TxnClient, name: &'static str, counter: &'static str) {
     let increment = |number: usize| async move {
         if number.is_multiple_of(2) {
-            let applied = client.apply(vec![Check::exists(name)], vec![Mutation::add(counter, 1)]).await;
+            let applied = client
+                .try_apply(vec![Check::exists(name)], vec![Mutation::add(counter, 1)])
+                .await;
             return assert!(matches!(applied, Ok(Applied::Committed { .. })), "{applied:?}");
         }
         let run = client.run(async |txn| {
@@ -88,7 +90,7 @@ async fn check_bounds_and_kept_ttl(client: &TxnClient, name: &Entry, counter: &'
             Mutation::put(name.key.clone(), "paid").keep_ttl(),
             Mutation::add(counter, -10),
         ];
-        match client.apply(checks, mutations).await.unwrap() {
+        match client.try_apply(checks, mutations).await.unwrap() {
             Applied::Committed { counters, .. } => assert_eq!((is_enough, counters), (true, vec![7])),
             Applied::CheckFailed { index, .. } => assert_eq!((is_enough, index), (false, 1)),
         }
@@ -107,7 +109,7 @@ async fn check_hot_counter(cluster: &Cluster, client: &TxnClient) {
             Mutation::add(own.clone(), number),
             Mutation::max("record", 0),
         ];
-        let applied = client.apply(vec![Check::absent(own)], mutations).await.unwrap();
+        let applied = client.try_apply(vec![Check::absent(own)], mutations).await.unwrap();
         let Applied::Committed { counters, .. } = applied else {
             panic!("{applied:?}")
         };
@@ -123,7 +125,8 @@ async fn check_hot_counter(cluster: &Cluster, client: &TxnClient) {
 
 async fn check_expiry(client: &TxnClient) {
     let run = client.run(async |txn| {
-        txn.put_until("t-past", "v", 1).await?;
+        txn.put_with_ttl("t-past", "v", std::time::UNIX_EPOCH + Duration::from_secs(1))
+            .await?;
         txn.put_with_ttl("t-hour", "v", HOUR).await?;
         txn.put_with_ttl("t-kept", "v", HOUR).await?;
         txn.put("t-kept", "v").await?;

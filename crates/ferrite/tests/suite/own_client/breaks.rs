@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use base::{StoreId, Ts};
 use client::{
-    AbortKind, Check, ClientOptions, Error, Hint, KeyRange, Mutation, RawClient, ScanOptions, TxnClient, TxnOptions, Watch,
+    Check, ClientOptions, Error, ErrorCode, Hint, KeyRange, Mutation, RawClient, ScanOptions, TxnClient, TxnOptions, Watch,
     WatchError, WatchOptions,
 };
 use futures::TryStreamExt;
@@ -44,7 +44,7 @@ impl Clients {
     }
 
     /// Writes a raw key, deletes a raw range, and commits an optimistic and a pessimistic transaction. Returns why each fails.
-    async fn write_in_every_way(&self, key: &'static str) -> [Option<AbortKind>; 4] {
+    async fn write_in_every_way(&self, key: &'static str) -> [Option<ErrorCode>; 4] {
         let pessimistic = TxnOptions {
             pessimistic: true,
             ..TxnOptions::default()
@@ -58,12 +58,12 @@ impl Clients {
         results.map(|result| {
             let error = result.err()?;
             assert_eq!(error.hint(), Hint::Refused, "{error}");
-            error.abort_kind()
+            error.last_code()
         })
     }
 
     /// Returns why each call fails that could reveal `key`.
-    async fn read_in_every_way(&self, key: &'static str) -> Vec<Option<AbortKind>> {
+    async fn read_in_every_way(&self, key: &'static str) -> Vec<Option<ErrorCode>> {
         let (snapshot, all) = (self.txn.snapshot(self.now().await), ScanOptions::default());
         let watch = async {
             let mut watch = self.txn.watch(KeyRange::key(key), WatchOptions::default()).await?;
@@ -83,7 +83,7 @@ impl Clients {
             self.txn.snapshot(Ts::MAX).get(key).await.map(drop),
             (self
                 .txn
-                .apply(vec![Check::absent(key)], vec![Mutation::put("out", "v")])
+                .try_apply(vec![Check::absent(key)], vec![Mutation::put("out", "v")])
                 .await)
                 .map(drop),
             watch.await.map_err(|error| match error {
@@ -101,7 +101,7 @@ impl Clients {
 
     async fn watch_after(&self, checkpoint: Ts) -> Watch {
         let options = WatchOptions {
-            after: Some(checkpoint),
+            after: Some(checkpoint.into()),
             progress_interval: Duration::ZERO,
             ..WatchOptions::default()
         };
@@ -111,7 +111,7 @@ impl Clients {
     /// Returns the message of a read that a break prevents.
     async fn must_not_read(&self, key: &'static str, ts: Ts) -> String {
         let error = self.txn.snapshot(ts).get(key).await.unwrap_err();
-        assert_eq!(error.abort_kind(), Some(AbortKind::BrokenHistory), "{error}");
+        assert_eq!(error.last_code(), Some(ErrorCode::BrokenHistory), "{error}");
         error.to_string()
     }
 
@@ -252,7 +252,7 @@ async fn a_fence_admits_only_its_owner_and_follows_a_split() {
     let cluster = Cluster::one(&[]);
     let (application, follower) = (Clients::of(&cluster).await, Clients::of(&cluster).await);
     let (jobs, spans) = (Connections::new(application.txn.pd()), spans());
-    let (accepted, rejected) = ([None; 4], [Some(AbortKind::Fenced); 4]);
+    let (accepted, rejected) = ([None; 4], [Some(ErrorCode::Fenced); 4]);
     assert_eq!(application.write_in_every_way("in/a").await, accepted);
 
     let first = follower.now().await;
@@ -284,7 +284,7 @@ async fn closed_keys_reveal_nothing_until_their_job_opens_them() {
     let (application, job) = (Clients::of(&cluster).await, Clients::of(&cluster).await);
     let (jobs, spans) = (Connections::new(application.txn.pd()), spans());
     application.commit("in/a", TxnOptions::default()).await.unwrap();
-    for (holder, code) in [(Holder::Standby, AbortKind::Fenced), (Holder::Restore, AbortKind::Closed)] {
+    for (holder, code) in [(Holder::Standby, ErrorCode::Fenced), (Holder::Restore, ErrorCode::Closed)] {
         let mut live = application.watch_after(application.now().await).await;
         let owner = job.now().await;
         job.set_fence_token(breaks::close(&jobs, &spans, holder, "7f", owner).await.unwrap());

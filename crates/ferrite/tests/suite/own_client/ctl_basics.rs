@@ -11,21 +11,28 @@ fn one_default_server() {
     let cluster = Cluster::one(&[]);
     let deadline = MonoTime::now() + TIMEOUT;
     let has_statistics = || {
-        rows(&cluster.ctl(&["store", "--plain-json"]))
+        rows(&cluster.ctl(&["store", "--json"]))
             .iter()
             .any(|store| store["regions"] != 0)
     };
-    while !(cluster.ctl(&["rule", "check"]).status.success() && has_statistics()) {
-        assert!(MonoTime::now() < deadline, "{:?}", cluster.ctl(&["rule", "check"]));
+    while !(cluster.ctl(&["placement", "rule", "check"]).status.success() && has_statistics()) {
+        assert!(
+            MonoTime::now() < deadline,
+            "{:?}",
+            cluster.ctl(&["placement", "rule", "check"])
+        );
         std::thread::park_timeout(Duration::from_millis(100));
     }
-    assert_eq!(cluster.ctl(&["rule", "check", "--strict"]).status.code(), Some(1));
+    assert_eq!(
+        cluster.ctl(&["placement", "rule", "check", "--strict"]).status.code(),
+        Some(1)
+    );
 
     let table = String::from_utf8(cluster.ctl(&["store"]).stdout).unwrap();
     assert!(table.contains("REGIONS  USED") && table.ends_with("iB\n"), "{table}");
     let id = cluster.nodes[0].store_id();
     assert_eq!(cluster.ctl_json(&["store"])[0]["id"], id);
-    assert_eq!(rows(&cluster.ctl(&["store", "--plain-json"]))[0]["id"], id.to_string());
+    assert!(cluster.must_ctl(&["store", "--json"]).contains(&format!(r#""id":"{id}""#)));
 
     let output = cluster.ctl(&["keyspace", "create", "shop"]);
     assert!(
@@ -42,22 +49,23 @@ fn one_default_server() {
 }
 
 fn check_hints(cluster: &Cluster) {
-    for (line, code, stdout, hint) in [
-        ("put raw 0 --expect-absent", 0, "", None),
-        ("put raw 1 --expect 0", 0, "", None),
-        ("put --txn txn 2", 0, "", None),
-        ("get txn", 1, "", Some("add --txn")),
-        ("scan --prefix t", 0, "", Some("add --txn")),
-        ("del txn", 0, "", Some("add --txn")),
-        ("del --prefix t --yes", 0, "", Some("add --txn")),
-        ("get --txn raw", 1, "", Some("omit --txn")),
-        ("scan --txn --prefix r", 0, "", Some("omit --txn")),
-        ("del --txn raw", 0, "", Some("omit --txn")),
-        ("del raw --expect 0", 1, "1\n", None),
-        ("get tx", 1, "", None),
-        ("put txn 3", 0, "", None),
-        ("del txn", 0, "", None),
-        ("scan --txn", 0, "txn\t2\n", None),
+    for (line, code, stdout, has_hint) in [
+        ("put --raw raw 0 --expect-absent", 0, "", false),
+        ("put --raw raw 1 --expect 0", 0, "", false),
+        ("put txn 2", 0, "", false),
+        ("get raw", 2, "", true),
+        ("put raw 2", 2, "", true),
+        ("scan --prefix r", 2, "", true),
+        ("del raw", 2, "", true),
+        ("del --prefix r --yes", 2, "", true),
+        ("get --txn raw", 1, "", false),
+        ("get --raw txn", 1, "", false),
+        ("del --txn raw", 0, "", false),
+        ("del --raw raw --expect 0", 1, "1", false),
+        ("get tx", 1, "", false),
+        ("put --raw txn 3", 0, "", false),
+        ("del --raw txn", 0, "", false),
+        ("scan", 0, "txn\t2\n", false),
     ] {
         let output = cluster.ctl(&Vec::from_iter(line.split(' ')));
         let stderr = String::from_utf8_lossy(&output.stderr);
@@ -66,11 +74,7 @@ fn check_hints(cluster: &Cluster) {
             (Some(code), stdout.as_bytes()),
             "{line}"
         );
-        assert_eq!(
-            stderr.split_once("key does: ").map(|(_, advice)| advice.trim()),
-            hint,
-            "{line}"
-        );
+        assert_eq!(stderr.contains("pass --raw"), has_hint, "{line}");
     }
 }
 

@@ -19,12 +19,12 @@ async fn ctl_reads_and_writes_transactional_keys() {
 
 fn check_single_keys(cluster: &Cluster) {
     let done = (0, String::new());
-    assert_eq!(run(cluster, "put a raw"), done);
+    assert_eq!(run(cluster, "put --raw a raw"), done);
     assert_eq!(run(cluster, "get --txn a").0, 1);
     assert_eq!(run(cluster, "put --txn a 1"), done);
     assert_eq!(run(cluster, "put --txn b 2 --ttl 1h"), done);
     assert_eq!(run(cluster, "put --txn c 3 --ttl 0").0, 2);
-    assert_eq!(run(cluster, "get --txn a"), (0, "1\n".into()));
+    assert_eq!(run(cluster, "get --txn a"), (0, "1".into()));
     assert_eq!(run(cluster, "scan --txn --reverse").1, "b\t2\na\t1\n");
 
     let commit_ts = &object(cluster, "get --txn a", 0)["commit_ts"];
@@ -43,7 +43,7 @@ fn check_single_keys(cluster: &Cluster) {
 
     assert_eq!(run(cluster, "del --txn a"), done);
     assert_eq!(run(cluster, "scan --txn").1, "b\t2\n");
-    assert_eq!(run(cluster, "get a").1, "raw\n");
+    assert_eq!(run(cluster, "get --raw a").1, "raw");
 }
 
 fn check_batches(cluster: &Cluster) {
@@ -61,7 +61,7 @@ fn check_batches(cluster: &Cluster) {
     assert_eq!(object(cluster, &unchanged, 0)["counters"], json!([-1]));
     assert_eq!(object(cluster, &unchanged, 1)["value"], Value::Null);
     assert_eq!(run(cluster, "apply add count 1 add name 1").0, 2);
-    assert_eq!(run(cluster, "get --txn count").1, "-1\n");
+    assert_eq!(run(cluster, "get --txn count").1, "-1");
     assert_eq!(run(cluster, "outcome t1-1-2-61-00000000").0, 2);
 }
 
@@ -76,12 +76,12 @@ fn check_scripts(cluster: &Cluster) {
 }
 
 fn check_range_deletion(cluster: &Cluster) {
-    let before = object(cluster, "tso", 0)["ts"].to_string();
-    assert_eq!(run(cluster, "del-range --txn a e").0, 2);
-    assert_eq!(run(cluster, "del-range --txn e a --yes").0, 2);
-    assert_eq!(object(cluster, "del-range --txn a e --yes", 0)["deleted"], 2);
+    let before = object(cluster, "debug tso", 0)["ts"].to_string();
+    assert_eq!(run(cluster, "del --txn --start a --end e").0, 2);
+    assert_eq!(run(cluster, "del --txn --start e --end a --yes").0, 2);
+    assert_eq!(object(cluster, "del --txn --start a --end e --yes", 0)["deleted"], 2);
     assert_eq!(run(cluster, "scan --txn --keys-only").1, "name\n");
-    assert_eq!(run(cluster, "get a").1, "raw\n");
+    assert_eq!(run(cluster, "get --raw a").1, "raw");
     assert_eq!(run(cluster, &format!("flashback --to-time {before} --yes")).0, 0);
     assert_eq!(run(cluster, "scan --txn --keys-only").1, "b\nd\nname\n");
 }
@@ -139,7 +139,7 @@ fn run(cluster: &Cluster, line: &str) -> (i32, String) {
 fn object(cluster: &Cluster, line: &str, expected_code: i32) -> Value {
     let (code, out) = run(cluster, &format!("{line} --json"));
     assert_eq!(code, expected_code, "{line}: {out}");
-    serde_json::from_str(&out).expect("one object")
+    test_cluster::row(&out)
 }
 
 fn run_script(cluster: &Cluster, script: &str) -> (i32, String) {

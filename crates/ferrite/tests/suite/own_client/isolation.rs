@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use client::{
-    AbortKind, Applied, Check, ClientOptions, Error, Hint, Isolation, Mutation, RequestOutcome, RunOptions, RunStep, ScanOptions,
+    Applied, Check, ClientOptions, Error, ErrorCode, Hint, Isolation, Mutation, RequestOutcome, RunOptions, RunStep, ScanOptions,
     Transaction, TxnClient, TxnOptions,
 };
 use futures::TryStreamExt;
@@ -17,7 +17,9 @@ async fn a_commit_fails_if_what_it_depends_on_has_changed() {
         deadline: TIMEOUT,
         ..Default::default()
     };
-    let client = &TxnClient::connect(&cluster.endpoints(), options).await.unwrap();
+    let client = TxnClient::connect(&cluster.endpoints(), options).await.unwrap();
+    // Guards and expiries must hold without the validation of reads.
+    let client = &client.with_isolation(Isolation::Snapshot);
     assert_eq!(client.get_entry("a").await.unwrap(), None);
     check_round_trips(client).await;
     let without_timers = async || {
@@ -92,15 +94,20 @@ async fn check_restore(cluster: &Cluster, client: &TxnClient) {
     for (txn, written) in open {
         let error = txn.commit().await.expect_err(written);
         assert_eq!(
-            (error.abort_kind(), error.hint()),
-            (Some(AbortKind::BrokenHistory), Hint::RetryTransaction),
+            (error.last_code(), error.hint()),
+            (Some(ErrorCode::BrokenHistory), Hint::RetryTransaction),
             "{error:?}"
         );
     }
 }
 
 async fn check_renewals(client: &TxnClient, options: &TxnOptions) {
-    let hold = |record| must_apply(client, [Mutation::put("leader", record).with_ttl_ms(3_600_000)]);
+    let hold = |record| {
+        must_apply(
+            client,
+            [Mutation::put("leader", record).with_ttl(Duration::from_millis(3_600_000))],
+        )
+    };
     for (record, conflicts) in [("lease:1:ada", false), ("lease:2:ada", true)] {
         hold("lease:1:ada").await;
         let mut txn = client.with_isolation(Isolation::Serializable).begin(options.clone());
@@ -114,7 +121,7 @@ async fn check_renewals(client: &TxnClient, options: &TxnOptions) {
 }
 
 async fn must_apply(client: &TxnClient, mutations: impl Into<Vec<Mutation>>) {
-    let applied = client.apply(vec![], mutations.into()).await.unwrap();
+    let applied = client.try_apply(vec![], mutations.into()).await.unwrap();
     assert!(matches!(applied, Applied::Committed { .. }), "{applied:?}");
 }
 
@@ -169,8 +176,8 @@ async fn check_guards(client: &TxnClient, options: &TxnOptions) {
             txn.put("report", "done").await.unwrap();
         }
         must_apply(client, [Mutation::put("holder", holder)]).await;
-        let failure = txn.commit().await.err().map(|error| error.abort_kind());
-        assert_eq!(failure, (holder == "bob").then_some(Some(AbortKind::GuardFailed)));
+        let failure = txn.commit().await.err().map(|error| error.last_code());
+        assert_eq!(failure, (holder == "bob").then_some(Some(ErrorCode::GuardFailed)));
         assert_eq!(client.get_entry("report").await.unwrap().is_some(), writes && holder == "ada");
     }
 }
@@ -193,7 +200,10 @@ async fn check_expiries(client: &TxnClient) {
         let keys = Vec::from_iter((0..cases.len()).map(|number| format!("e/{ttl_ms}/{number:02}")));
         must_apply(
             client,
-            Vec::from_iter(keys.iter().map(|key| Mutation::put(key.clone(), "old").with_ttl_ms(ttl_ms))),
+            Vec::from_iter(
+                keys.iter()
+                    .map(|key| Mutation::put(key.clone(), "old").with_ttl(Duration::from_millis(ttl_ms))),
+            ),
         )
         .await;
         let mut open = Vec::new();
@@ -202,10 +212,10 @@ async fn check_expiries(client: &TxnClient) {
             use_key(&mut txn, key, usage).await.unwrap();
             open.push(txn);
         }
-        let Some(exact) = client.get_exact_entry(keys[0].clone()).await.unwrap() else {
+        let Some(exact) = client.get_entry(keys[0].clone()).await.unwrap() else {
             continue;
         };
-        assert_eq!(exact.expires_at_ms, Some(exact.entry.commit_ts.physical_ms() + ttl_ms));
+        assert_eq!(exact.expires_at_ms(), Some(exact.commit_ts.physical_ms() + ttl_ms));
         while client.get_entry(keys[0].clone()).await.unwrap().is_some() {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
@@ -230,7 +240,7 @@ async fn use_key(txn: &mut Transaction, key: &str, usage: &str) -> Result<(), Er
         "scan" => _ = txn.scan(range, ScanOptions::default()).try_next().await?,
         "lock" => return txn.lock_keys([key]).await,
         "for update" => _ = txn.get_for_update(key.clone()).await?,
-        "keep" => return txn.put_keeping_ttl(key, "new").await,
+        "keep" => return txn.put_with_ttl(key, "new", client::Expiry::Keep).await,
         "two regions" => {
             txn.batch_get([key.clone()]).await?;
             txn.put(format!("z{key}"), "new").await?;

@@ -53,6 +53,12 @@ impl Site {
     }
 }
 
+/// The time until an exported record expires, to the nearest hour.
+fn hours_left(record: &Value) -> Option<i64> {
+    let expires_at: jiff::Timestamp = record["expires_at"].as_str()?.parse().unwrap();
+    Some((expires_at.duration_since(jiff::Timestamp::now()).as_mins() + 30) / 60)
+}
+
 /// A CSV file with 600 keys that fill more than one chunk.
 fn large_csv() -> String {
     let rows = (0..600).map(|number| format!("k{number:03},{number:08000}\n"));
@@ -63,23 +69,22 @@ fn large_csv() -> String {
 fn files_round_trip_with_binary_data_and_ttls() {
     let site = Site::start("v2", "");
     let input = "Key;Value;TTL;Encoding\r\na;007;1h\r\nb;=1+1\r\nc;\r\nff00;800d0a;2h;hex\r\n";
-    assert_eq!(rows(&site.run("import - --keyspace 1", input, 0))[0]["pairs"], 4);
+    assert_eq!(rows(&site.run("data import - --keyspace 1", input, 0))[0]["pairs"], 4);
     for (keyspace, file) in [(2, "out.csv"), (3, "out.jsonl")] {
-        assert_eq!(site.must(&format!("export {file} --keyspace 1"))[0]["pairs"], 4);
-        site.must(&format!("import {file} --keyspace {keyspace}"));
-        let pairs = site.must(&format!("scan --keyspace {keyspace}"));
+        assert_eq!(site.must(&format!("data export {file} --keyspace 1"))[0]["pairs"], 4);
+        site.must(&format!("data import {file} --keyspace {keyspace}"));
+        let pairs = site.must(&format!("scan --escaped --keyspace {keyspace}"));
         assert_eq!(
             Vec::from_iter(pairs.iter().map(|pair| &pair["value"])),
             ["007", "=1+1", "", r"\x80\r\n"]
         );
-        let records = site.must(&format!("export --keyspace {keyspace}"));
-        let hours = records.iter().map(|record| Some(record["ttl"].as_u64()?.div_ceil(3600)));
-        assert_eq!(Vec::from_iter(hours), [Some(1), None, None, Some(2)]);
+        let records = site.must(&format!("data export --keyspace {keyspace}"));
+        assert_eq!(Vec::from_iter(records.iter().map(hours_left)), [Some(1), None, None, Some(2)]);
     }
-    site.must_fail("export out.csv --keyspace 1", 2, "pass --yes");
-    site.must_fail("export out.csv --yes", 2, "API V2 requires a keyspace");
+    site.must_fail("data export out.csv --keyspace 1", 2, "pass --yes");
+    site.must_fail("data export out.csv --yes", 2, "API V2 requires a keyspace");
     assert_eq!(
-        site.must("import out.csv --dry-run")[0]["pairs"],
+        site.must("data import out.csv --dry-run")[0]["pairs"],
         4,
         "a failed export keeps the old file"
     );
@@ -90,57 +95,73 @@ fn import_validates_first_and_the_last_value_wins() {
     let site = Site::start("v1", "raft.entry-max = \"1MiB\"");
     site.write("large.csv", &format!("{}z,{}\n", large_csv(), "x".repeat(1 << 20)));
     site.write("bad.csv", &(large_csv() + "z,1,5\n"));
-    site.write("ttl.csv", "key,value,ttl\na,1\nb,2,30m\n");
+    site.write("ttl.csv", "key,value,ttl\na,1\nb,2,1h\n");
     site.write("good.csv", &(large_csv() + "k000,last\nk599,last\n"));
-    site.must_fail("import ttl.csv", 2, "ttl.csv: line 3");
-    for mode in ["", "--txn"] {
-        site.must_fail(&format!("import bad.csv {mode}"), 2, "bad.csv: line 602");
+    site.must_fail("data import ttl.csv --raw", 2, "ttl.csv: line 3");
+    for mode in ["--raw", "--txn"] {
+        site.must_fail(&format!("data import bad.csv {mode}"), 2, "bad.csv: line 602");
         site.must_fail(
-            &format!("import large.csv {mode}"),
+            &format!("data import large.csv {mode}"),
             2,
             "line 602: the value has 1048576 bytes",
         );
-        assert!(site.must(&format!("export {mode}")).is_empty());
-        site.must(&format!("import good.csv {mode}"));
-        let records = site.must(&format!("export {mode}"));
+        assert!(site.must(&format!("data export {mode}")).is_empty());
+        site.must(&format!("data import good.csv {mode}"));
+        let records = site.must(&format!("data export {mode}"));
         assert_eq!(records.len(), 600);
         assert_eq!([&records[0]["value"], &records[599]["value"]], ["last"; 2]);
     }
     // Transactional keys have a TTL on every API version.
-    site.must("import ttl.csv --txn");
-    let records = site.must("export --txn");
-    let hours = records[..2].iter().map(|record| Some(record["ttl"].as_u64()?.div_ceil(3600)));
-    assert_eq!(Vec::from_iter(hours), [None, Some(1)]);
+    site.must("data import ttl.csv --txn");
+    let records = site.must("data export --txn");
+    assert_eq!(Vec::from_iter(records[..2].iter().map(hours_left)), [None, Some(1)]);
 }
 
 #[test]
 fn migrate_keeps_ttls_and_reports_differences() {
     let (source, target) = (Site::start("v1ttl", "pd.split-keys = [\"b\"]"), Site::start("v2", ""));
-    source.run("import -", "key,value,ttl\na,1,1h\nb,2\nc,3\n", 0);
-    source.must_fail(&format!("migrate --from {}", source.address()), 2, "are the same");
-    let nothing = format!("migrate --from {} --keyspace 5 --prefix x", source.address());
+    source.run("data import -", "key,value,ttl\na,1,1h\nb,2\nc,3\n", 0);
+    source.must_fail(&format!("data migrate --from {}", source.address()), 2, "are the same");
+    let nothing = format!("data migrate --from {} --keyspace 5 --prefix x", source.address());
     target.must_fail(&nothing, 2, "the source has no data");
     target.must(&format!("{nothing} --allow-empty"));
-    let migrate = format!("migrate --from {} --keyspace 5 --end c", source.address());
+    let migrate = format!("data migrate --from {} --keyspace 5 --end c", source.address());
     let summary = &target.must(&migrate)[0];
     assert_eq!([&summary["source_pairs"], &summary["target_pairs"]], [2, 2]);
     assert_eq!(summary["source_checksum"].as_str().unwrap(), summary["target_checksum"]);
-    let records = target.must("export --keyspace 5");
-    assert_eq!(
-        Vec::from_iter(records.iter().map(|record| record["ttl"].is_u64())),
-        [true, false]
-    );
+    let records = target.must("data export --keyspace 5");
+    assert_eq!(Vec::from_iter(records.iter().map(hours_left)), [Some(1), None]);
 
     target.must_fail(&migrate, 2, "pass --yes");
-    target.must("put aa extra --keyspace 5");
+    target.must("put --raw aa extra --keyspace 5");
     target.must_fail(&format!("{migrate} --yes"), 1, "key \"aa\" exists only in the target");
 
-    target.run("import - --txn --keyspace 5", "key,value\nt,1\n", 0);
+    target.run("data import - --txn --keyspace 5", "key,value\nt,1\n", 0);
     target.must(&format!(
-        "migrate --txn --from {} --from-keyspace 5 --keyspace 6",
+        "data migrate --txn --from {} --from-keyspace 5 --keyspace 6",
         target.address()
     ));
-    assert_eq!(target.must("export --txn --keyspace 6")[0]["key"], "t");
+    assert_eq!(target.must("data export --txn --keyspace 6")[0]["key"], "t");
+}
+
+#[test]
+fn export_and_migrate_cover_both_kinds_of_keys() {
+    let (source, target, copy) = (Site::start("v1", ""), Site::start("v1", ""), Site::start("v1", ""));
+    for line in ["put a txn", "put --raw a raw", "put --raw b raw"] {
+        source.must(line);
+    }
+    let summaries = target.must(&format!("data migrate --from {}", source.address()));
+    assert_eq!(
+        Vec::from_iter(summaries.iter().map(|summary| &summary["target_pairs"])),
+        [1, 2]
+    );
+    let exported = String::from_utf8(source.run("data export --format csv", "", 0).stdout).unwrap();
+    copy.run("data import -", &exported, 0);
+    for site in [target, copy] {
+        let values = |line| Vec::from_iter(site.must(line).into_iter().map(|mut pair| pair["value"].take()));
+        assert_eq!(values("scan"), ["txn"]);
+        assert_eq!(values("scan --raw"), ["raw", "raw"]);
+    }
 }
 
 #[tokio::test]
@@ -148,23 +169,23 @@ async fn migrate_resumes_at_its_snapshot_and_compares_with_the_current_source() 
     // The target rejects the last value, which interrupts the migration in its second chunk.
     let (source, mut target) = (Site::start("v1", ""), Site::start("v1", "raft.entry-max = \"1MiB\""));
     source.run(
-        "import - --txn",
+        "data import - --txn",
         &format!("{}y,old\nz,{}\n", large_csv(), "x".repeat(2 << 20)),
         0,
     );
-    let migrate = format!("migrate --txn --from {}", source.address());
+    let migrate = format!("data migrate --txn --from {}", source.address());
     target.must_fail(&migrate, 2, "run the same command to resume");
     target.must_fail(&format!("{migrate} --prefix k"), 2, "other clusters or options");
     let path = target.dir.path().join("ferrite-migrate.json");
     let checkpoint = std::fs::read_to_string(&path).unwrap();
 
-    source.run("import - --txn", "key,value\ny,new\n", 0);
+    source.run("data import - --txn", "key,value\ny,new\n", 0);
     let held = source.advance_gc().await;
     target.write("config.toml", "");
     target.cluster.nodes[0].kill();
     target.cluster.start_all();
     assert_eq!(target.must("job")[0]["state"], "unfinished");
-    let summary: Value = serde_json::from_slice(&target.run(&migrate, "", 1).stdout).unwrap();
+    let summary = rows(&target.run(&migrate, "", 1)).remove(0);
     assert_eq!(summary["differences"], 1);
     assert_eq!(summary["snapshot_ts"], held.0);
     assert!(
@@ -172,7 +193,7 @@ async fn migrate_resumes_at_its_snapshot_and_compares_with_the_current_source() 
         "{summary}"
     );
     assert_eq!(summary["target_pairs"], 602);
-    assert_eq!(target.must("export --txn --prefix y")[0]["value"], "old");
+    assert_eq!(target.must("data export --txn --prefix y")[0]["value"], "old");
     assert!(!path.exists());
     target.must(&format!("{migrate} --yes"));
     assert_eq!(target.must("job")[0]["state"], "succeeded");

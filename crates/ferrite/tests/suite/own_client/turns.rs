@@ -29,13 +29,15 @@ async fn competing_runs_starve_neither_each_other_nor_a_lease() {
     check_fairness(&clients, "counter", Isolation::Serializable).await;
     check_fairness(&clients, "jobs/", Isolation::Serializable).await;
     check_fairness(&clients, "mail/", Isolation::Snapshot).await;
+    check_counter_behind_a_log(&clients).await;
+    check_independent_reverse_scans(&clients[0], &clients[1]).await;
     check_winner(&clients[0], &clients[1]).await;
     check_dead_holder(&clients[0]).await;
     check_reader_of_lease(&clients[0].with_isolation(Isolation::Serializable)).await;
 }
 
 async fn must_apply(client: &TxnClient, mutation: Mutation) {
-    let applied = client.apply(vec![], vec![mutation]).await.unwrap();
+    let applied = client.try_apply(vec![], vec![mutation]).await.unwrap();
     assert!(matches!(applied, Applied::Committed { .. }), "{applied:?}");
 }
 
@@ -83,6 +85,49 @@ async fn check_fairness(clients: &[TxnClient], subject: &'static str, isolation:
         "{subject}: {commits:?}"
     );
     assert!(attempts.iter().sum::<i64>() < 2 * COMMITS, "{subject}: {attempts:?}");
+}
+
+/// The conflicts of these runs name the log's key, which sorts first and differs in each round.
+async fn check_counter_behind_a_log(clients: &[TxnClient]) {
+    must_apply(&clients[0], Mutation::put("seq", "0")).await;
+    let work = async |worker: usize| {
+        let mut attempts = 0;
+        for _ in 0..COMMITS / WORKERS {
+            let run = clients[worker % clients.len()].run(async |txn| {
+                attempts += 1;
+                let number = advance(txn, "seq").await?;
+                txn.put(format!("log/{number}"), "").await
+            });
+            run.await.unwrap();
+        }
+        attempts
+    };
+    let attempts: i64 = join_all((0..WORKERS as usize).map(work)).await.into_iter().sum();
+    assert!(attempts < 2 * COMMITS, "{attempts}");
+}
+
+/// Reverse scans that only share the start of their range do not compete, so the turn of that start delays none of them.
+async fn check_independent_reverse_scans(client: &TxnClient, holder: &TxnClient) {
+    must_apply(client, Mutation::put("room/000000", "")).await;
+    let turn = holder.request_turn("room/".into(), None, HOUR).await.unwrap();
+    let options = ScanOptions {
+        limit: 1,
+        reverse: true,
+        keys_only: true,
+    };
+    for slot in 1..COMMITS / 3 {
+        let mut attempts = 0;
+        let run = client.run(async |txn| {
+            attempts += 1;
+            txn.scan("room/".to_owned()..format!("room/{slot:06}z"), options)
+                .try_next()
+                .await?;
+            txn.put(format!("room/{slot:06}"), "").await
+        });
+        run.await.unwrap();
+        assert_eq!(attempts, 1);
+    }
+    holder.end_turn("room/".into(), turn.ticket).await.unwrap();
 }
 
 /// A client without conflicts yields to the holder of a turn after a few commits, however fast the machine is.

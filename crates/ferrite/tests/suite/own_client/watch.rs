@@ -47,7 +47,7 @@ async fn backlog_and_large_transaction_pass_through_a_small_buffer() {
     }
     write(&client, (0..40).map(key), vec![b'v'; 1000]).await;
     let options = |split_transactions| WatchOptions {
-        after,
+        after: after.map(Into::into),
         buffer_bytes_max: 16 << 10,
         split_transactions,
         ..Default::default()
@@ -95,30 +95,28 @@ async fn an_expiry_arrives_as_a_delete_also_after_a_split_and_a_restart() {
         let [put, delete] = &changes[..] else { panic!("{changes:?}") };
         assert_eq!((put.kind, delete.kind), (ChangeKind::Put, ChangeKind::Delete));
         assert!(delete.key == key && delete.old_value == Some("v".into()), "{delete:?}");
-        let expires_at = put.expires_at.expect("the put has an expiry");
-        assert!(delete.commit_ts.physical_ms() >= expires_at * 1000, "{changes:?}");
-        assert!(watch.details().last().expect("a change").is_expiry);
+        let expires_at = put.expires_at_ms().expect("the put has an expiry");
+        assert!(delete.commit_ts.physical_ms() >= expires_at, "{changes:?}");
+        assert!(delete.is_expiry);
     }
     client
         .write(vec![("a".into(), None)], Default::default())
         .await
         .expect("delete");
-    read(&mut watch, 1).await;
-    assert!(!watch.details()[0].is_expiry);
+    assert!(!read(&mut watch, 1).await[0].is_expiry);
 
-    let put = client.run(async |txn| txn.put_with_ttl_ms("b", "v", 600_001).await);
+    let put = client.run(async |txn| txn.put_with_ttl("b", "v", Duration::from_millis(600_001)).await);
     put.await.expect("put");
-    let exact = client.get_exact_entry("b").await.expect("get").expect("it exists");
+    let exact = client.get_entry("b").await.expect("get").expect("it exists");
     let options = WatchOptions {
         snapshot: true,
         ..Default::default()
     };
     let mut initial = client.watch(.., options).await.expect("watch");
-    assert_eq!(read(&mut initial, 1).await[0].commit_ts, initial.checkpoint());
-    assert_eq!(read(&mut watch, 1).await[0].commit_ts, exact.entry.commit_ts);
-    for watch in [watch, initial] {
-        assert_eq!(watch.details()[0].value_ts, exact.entry.commit_ts);
-        assert_eq!(watch.details()[0].expires_at_ms, exact.expires_at_ms);
+    let (first, live) = (read(&mut initial, 1).await.remove(0), read(&mut watch, 1).await.remove(0));
+    assert_eq!((first.commit_ts, live.commit_ts), (initial.checkpoint().ts, exact.commit_ts));
+    for change in [first, live] {
+        assert_eq!((change.value_ts, change.expires_at), (exact.commit_ts, exact.expires_at));
     }
 }
 
@@ -170,7 +168,7 @@ fn ctl_prints_changes_and_resumes() {
     let cluster = Cluster::one(&[]);
     let run = |line: &str| cluster.ctl_json(&Vec::from_iter(line.split(' ')));
     let summary = |rows: &[Value]| Value::from_iter(rows.iter().map(|row| json!([row["kind"], row["key"], row["value"]])));
-    let rejected = cluster.ctl(&["watch", "--prefix", "a"]);
+    let rejected = cluster.ctl(&["watch", "--raw", "--prefix", "a"]);
     assert_eq!(rejected.status.code(), Some(2));
     assert!(
         String::from_utf8_lossy(&rejected.stderr).contains("feed enable"),
@@ -182,16 +180,26 @@ fn ctl_prints_changes_and_resumes() {
     assert_eq!(message.matches("check --ca-path").count(), 1, "{message}");
 
     run("feed enable --prefix a");
-    run("put a1 first");
-    let snapshot = run("watch --prefix a --snapshot --limit 1");
+    run("put --raw a1 first");
+    let snapshot = run("watch --raw --prefix a --snapshot --limit 1");
     assert_eq!(summary(&snapshot), json!([["put", "a1", "first"]]));
-    for line in ["put b other", r"put a2 \xff", "del a1", "del-range a a5 --yes"] {
-        run(line);
+    for line in [
+        "put b other",
+        r"put --escaped a2 \xff",
+        "del a1",
+        "del --start a --end a5 --yes",
+    ] {
+        run(&format!("{line} --raw"));
     }
     let resume = |row: &Value, limit| {
         let checkpoint = row["checkpoint_ts"].as_str().expect("a timestamp as text");
-        run(&format!("watch --prefix a --after {checkpoint} --limit {limit}"))
+        run(&format!("watch --raw --prefix a --after {checkpoint} --limit {limit}"))
     };
+    run("put t first");
+    assert_eq!(
+        summary(&run("watch --key t --after 1 --limit 1")),
+        json!([["put", "t", "first"]])
+    );
     let first = resume(&snapshot[0], 1);
     assert_eq!(summary(&first), json!([["put", "a2", {"hex": "ff"}]]));
     let rest = resume(&first[0], 2);

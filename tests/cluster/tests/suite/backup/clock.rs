@@ -1,7 +1,7 @@
 //! Times, lags and old snapshots while timestamps are ahead of the clock.
 
 use base::WallTime;
-use client::{AbortKind, WatchError, WatchOptions};
+use client::{ErrorCode, WatchError, WatchOptions};
 
 use super::follower::*;
 use super::*;
@@ -38,15 +38,15 @@ fn rebuild_pd(cluster: &mut Cluster) {
 }
 
 /// Returns why a read at `ts` fails.
-async fn rejection(clients: &Clients, ts: Ts) -> Option<AbortKind> {
+async fn rejection(clients: &Clients, ts: Ts) -> Option<ErrorCode> {
     let error = clients.txn.snapshot(ts).get("key").await.err()?;
-    Some(error.abort_kind().unwrap_or_else(|| panic!("{error}")))
+    Some(error.last_code().unwrap_or_else(|| panic!("{error}")))
 }
 
 /// Returns the error that ends a watch from `checkpoint` on.
 async fn end_of_watch(clients: &Clients, checkpoint: Ts) -> WatchError {
     let options = WatchOptions {
-        after: Some(checkpoint),
+        after: Some(checkpoint.into()),
         ..WatchOptions::default()
     };
     let read_all = async {
@@ -68,7 +68,7 @@ async fn jumps_are_breaks_and_survive_the_loss_of_pd_with_the_safe_point() {
     clients.commit(&[("key", Some("kept"))]).await;
     let kept = clients.txn.timestamp().await.unwrap();
     clients.txn.gc(kept).await.unwrap();
-    let is_collected = async || rejection(&clients, collected).await == Some(AbortKind::BelowSafePoint);
+    let is_collected = async || rejection(&clients, collected).await == Some(ErrorCode::BelowSafePoint);
     wait_until("the store to learn the safe point", is_collected).await;
 
     // The store learns of this jump while it runs.
@@ -78,7 +78,7 @@ async fn jumps_are_breaks_and_survive_the_loss_of_pd_with_the_safe_point() {
         .unwrap();
     recovery::raise_tso(&jobs, minutes_after(kept, 600).0).await.unwrap();
     let skipped = minutes_after(kept, 300);
-    assert_eq!(rejection(&clients, skipped).await, Some(AbortKind::BrokenHistory));
+    assert_eq!(rejection(&clients, skipped).await, Some(ErrorCode::BrokenHistory));
     let error = end_of_watch(&clients, kept).await;
     assert!(matches!(error, WatchError::CheckpointTooOld { .. }), "{error}");
     let (raised, before) = (
@@ -88,9 +88,9 @@ async fn jumps_are_breaks_and_survive_the_loss_of_pd_with_the_safe_point() {
 
     rebuild_pd(&mut cluster);
     let clients = Clients::of(&cluster).await;
-    assert_eq!(rejection(&clients, collected).await, Some(AbortKind::BelowSafePoint));
+    assert_eq!(rejection(&clients, collected).await, Some(ErrorCode::BelowSafePoint));
     for ts in [skipped, minutes_after(raised, 30)] {
-        assert_eq!(rejection(&clients, ts).await, Some(AbortKind::BrokenHistory));
+        assert_eq!(rejection(&clients, ts).await, Some(ErrorCode::BrokenHistory));
     }
     for ts in [kept, raised] {
         assert_eq!(clients.txn_pairs_at(ts).await, pairs(&[("key", "kept")]));
@@ -120,7 +120,7 @@ async fn times_and_lags_follow_the_clock_after_a_recovery_of_pd() {
     must_be_since(start, &outcome["to_time"]);
     let undo = ["flashback", "--to-time", &outcome["undo_ts"].to_string(), "--dry-run"];
     must_be_since(start, &must_succeed(&source, &undo)["to_time"]);
-    must_be_since(start, &must_succeed(&source, &["tso"])["time"]);
+    must_be_since(start, &must_succeed(&source, &["debug", "tso"])["time"]);
     let job = must_succeed(&source, &["job"]);
     must_be_since(start, &job["started"]);
     must_be_since(start, &job["ended"]);

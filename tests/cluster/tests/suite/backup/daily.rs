@@ -91,7 +91,7 @@ async fn a_backup_is_private_monitored_and_never_silently_empty() {
 
     let barrier = must_succeed(&cluster, &["gc"]);
     assert_eq!(barrier["ts"], summary["snapshot_ts"]);
-    let release = ["gc", "release", barrier["name"].as_str().unwrap(), "--yes"];
+    let release = ["gc", "remove", barrier["name"].as_str().unwrap(), "--yes"];
     must_fail(&cluster, &release[..3], 2, "--yes");
     must_succeed(&cluster, &release);
     must_fail(&cluster, &release, 1, "no barrier");

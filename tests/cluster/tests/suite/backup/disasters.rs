@@ -24,7 +24,7 @@ impl Copies {
         must_succeed(source, &["feed", "enable", "--prefix="]);
         let copies = Copies {
             log_follower: follow_log(source, &backups.at("log"), &[]),
-            standby_follower: follow_source(&target, source, &["--all"]),
+            standby_follower: follow_source(&target, source, &[]),
             mirrors: Mirror::of_both(&primary).await,
             standby: Clients::of(&target).await,
             primary,
@@ -151,7 +151,7 @@ async fn a_promoted_cluster_stays_the_primary_after_a_recovery_of_its_pd() {
     let (east, mut west) = (Cluster::one_short(&[]), Cluster::one_short(&[]));
     let (old, new) = (Clients::of(&east).await, Clients::of(&west).await);
     old.put_both("key", "east").await;
-    let _follower = follow_source(&west, &east, &["--all"]);
+    let _follower = follow_source(&west, &east, &[]);
     must_catch_up_all(&new, &old).await;
     must_succeed(&west, &["standby", "switch-over", "--from", &east.endpoints()[0], "--yes"]);
 

@@ -11,15 +11,21 @@ const LATER: u64 = 3_999_999_999_999;
 impl Clients {
     async fn put_until(&self, key: &str, expires_at_ms: u64) {
         let mut txn = self.txn.begin(TxnOptions::default());
-        txn.put_until_ms(bytes(key), bytes("v"), expires_at_ms).await.unwrap();
+        txn.put_with_ttl(
+            bytes(key),
+            bytes("v"),
+            std::time::UNIX_EPOCH + Duration::from_millis(expires_at_ms),
+        )
+        .await
+        .unwrap();
         txn.commit().await.unwrap();
         self.txn.settled().await;
     }
 
     async fn expiries(&self) -> Vec<(Bytes, Option<u64>)> {
         let snapshot = self.txn.snapshot(self.txn.timestamp().await.unwrap());
-        let entries = snapshot.scan_exact_entries(KeyRange::default(), ScanOptions::default());
-        let expiries = entries.map_ok(|exact| (exact.entry.key, exact.expires_at_ms));
+        let entries = snapshot.scan_entries(KeyRange::default(), ScanOptions::default());
+        let expiries = entries.map_ok(|exact| (exact.key.clone(), exact.expires_at_ms()));
         expiries.try_collect().await.unwrap()
     }
 }
@@ -44,9 +50,9 @@ async fn backups_files_and_standbys_carry_expiries() {
     assert_eq!(copy.expiries().await, expected);
 
     // A file has the remaining time, which counts from the import.
-    must_succeed(&source, &["export", &file, "--txn"]);
+    must_succeed(&source, &["data", "export", &file, "--txn"]);
     copy.commit(&[("later", None)]).await;
-    must_succeed(&target, &["import", &file, "--txn"]);
+    must_succeed(&target, &["data", "import", &file, "--txn"]);
     let imported = copy.expiries().await[0].1.unwrap();
     assert!((LATER..LATER + 600_000).contains(&imported), "{imported}");
 
@@ -57,6 +63,6 @@ async fn backups_files_and_standbys_carry_expiries() {
     primary.put_until("new", LATER + 1).await;
     primary.put_until("exact", LATER + 2).await;
     must_stop(follower);
-    must_succeed(&target, &["promote", "--yes"]);
+    must_succeed(&target, &["standby", "promote", "--yes"]);
     assert_eq!(copy.expiries().await, primary.expiries().await);
 }

@@ -76,7 +76,7 @@ async fn random_times_and_a_promoted_standby_have_the_exact_total() {
     source.nodes.iter_mut().for_each(test_cluster::Node::kill);
     drop(followers);
     tellers.iter().for_each(|teller| teller.abort());
-    let promotion = Background::ctl(&target, &["promote", "--yes"]);
+    let promotion = Background::ctl(&target, &["standby", "promote", "--yes"]);
     let [(from, to)] = intervals(&target, &[&url], "window")[..] else {
         panic!("expected one window")
     };

@@ -275,7 +275,7 @@ async fn a_flashback_survives_a_crash_of_every_process_at_every_step() {
     let parts = [Part::Pd, Part::Store, Part::Store];
     let mut cluster = Cluster::start(&parts, &["--config", config.path().to_str().unwrap()]);
     let clients = Clients::of(&cluster).await;
-    must_succeed(&cluster, &["scheduler", "remove", "balance-region"]);
+    must_succeed(&cluster, &["placement", "scheduler", "remove", "balance-region"]);
     clients.split("m").await;
     let (a, z) = (1, 2);
     for (key, node) in [("a", a), ("z", z)] {
@@ -283,7 +283,7 @@ async fn a_flashback_survives_a_crash_of_every_process_at_every_step() {
         let is_placed = async || {
             let region = clients.region_of(key).await;
             let [id, from, target] = [region.id, region.peers[0].store_id, to].map(|id| id.to_string());
-            let _may_be_running = cluster.ctl(&["operator", "add", "transfer-peer", &id, &from, &target]);
+            let _may_be_running = cluster.ctl(&["placement", "operator", "add", "transfer-peer", &id, &from, &target]);
             region.peers.iter().all(|peer| peer.store_id == to)
         };
         wait_until("a region to move", is_placed).await;
@@ -306,7 +306,7 @@ async fn a_flashback_survives_a_crash_of_every_process_at_every_step() {
     clients.wait_until_closed("a", true).await;
     crash(&cluster, command).await;
     restart(&mut cluster, z);
-    must_succeed(&cluster, &["put", "a", "raw keys stay available"]);
+    must_succeed(&cluster, &["put", "--raw", "a", "raw keys stay available"]);
     assert!(!clients.delete_range("a", "b").await);
     assert!(
         clients

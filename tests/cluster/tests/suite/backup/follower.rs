@@ -1,4 +1,4 @@
-//! Runs the commands that follow a feed: `backup follow` and `migrate --follow`.
+//! Runs the commands that follow a feed: `backup follow` and `standby follow`.
 
 use recovery::{Connections, lease};
 use rustix::process::{Pid, Signal};
@@ -16,14 +16,15 @@ pub fn follow_log(source: &Cluster, to: &str, args: &[&str]) -> Background {
 }
 
 pub fn follow_source(target: &Cluster, source: &Cluster, args: &[&str]) -> Background {
-    Background::ctl(
-        target,
-        &migrate(&source.endpoints().join(","), &[&["--follow"], args].concat()),
-    )
+    Background::ctl(target, &standby_args("follow", &source.endpoints().join(","), args))
+}
+
+pub fn standby_args<'a>(verb: &'a str, from: &'a str, args: &[&'a str]) -> Vec<&'a str> {
+    [&["standby", verb, "--from", from], args].concat()
 }
 
 pub fn migrate<'a>(from: &'a str, args: &[&'a str]) -> Vec<&'a str> {
-    [&["migrate", "--from", from], args].concat()
+    [&["data", "migrate", "--from", from], args].concat()
 }
 
 /// Sends SIGTERM, and expects the follower to catch up.
@@ -75,7 +76,7 @@ pub fn forget(cluster: &Cluster, name: &str) -> String {
     let id = job.unwrap_or_else(|| panic!("no job {name} in {jobs:?}"))["id"]
         .as_str()
         .unwrap();
-    String::from_utf8(run(cluster, &["job", "forget", id, "--yes"], 0).stderr).unwrap()
+    String::from_utf8(run(cluster, &["job", "remove", id, "--yes"], 0).stderr).unwrap()
 }
 
 /// Releases the GC barrier or service safe point of a standby, and collects everything.
@@ -83,7 +84,7 @@ pub async fn collect_past_standby(cluster: &Cluster, clients: &Clients) {
     let barriers = cluster.ctl_json(&["gc"]);
     let mut names = barriers.iter().filter_map(|barrier| barrier["name"].as_str());
     let name = names.find(|name| name.contains(STANDBY)).unwrap();
-    must_succeed(cluster, &["gc", "release", name, "--yes"]);
+    must_succeed(cluster, &["gc", "remove", name, "--yes"]);
     let now = clients.txn.timestamp().await.unwrap();
     assert_eq!(clients.txn.gc(now).await.unwrap(), now);
 }

@@ -47,7 +47,7 @@ async fn a_continuous_backup_outlives_a_keyspace_and_brings_it_back() {
     shop.put_both("key", "kept").await;
     must_succeed(&cluster, &["keyspace", "disable", "shop"]);
     let before = must_catch_up(CONTINUOUS_BACKUP, &copy, &copy).await.0.to_string();
-    must_succeed(&cluster, &["keyspace", "delete", "shop", "--yes", "--erase-now"]);
+    must_succeed(&cluster, &["keyspace", "remove", "shop", "--yes", "--erase-now"]);
     wait_until("the keyspace is destroyed", async || {
         cluster.logs().contains("destroyed the data of a deleted keyspace")
     })
@@ -64,7 +64,7 @@ async fn a_continuous_backup_outlives_a_keyspace_and_brings_it_back() {
     // The stores would destroy the restored data.
     must_succeed(&cluster, &["keyspace", "create", "gone"]);
     must_succeed(&cluster, &["keyspace", "disable", "gone"]);
-    must_succeed(&cluster, &["keyspace", "delete", "gone", "--yes", "--erase-now"]);
+    must_succeed(&cluster, &["keyspace", "remove", "gone", "--yes", "--erase-now"]);
     must_fail(&cluster, &restore_into("gone"), 2, "was deleted");
 
     // The first keyspace of another cluster has the same ID as `shop`.
@@ -80,7 +80,7 @@ async fn a_migration_from_api_v2_asks_for_the_source_keyspace() {
     let cluster = Cluster::one(&["--api-version", "v2"]);
     must_succeed(&cluster, &["keyspace", "create", "shop"]);
     let from = cluster.endpoints().join(",");
-    let args = ["migrate", "--from", &from, "--keyspace", "shop", "--txn", "--follow"];
+    let args = ["standby", "follow", "--from", &from, "--keyspace", "shop", "--txn"];
     for count in 5..=args.len() {
         must_fail(&cluster, &args[..count], 2, "name its keyspace with --from-keyspace");
     }
@@ -173,10 +173,10 @@ async fn a_restore_counts_what_clients_can_read_and_revives_on_request() {
     let (ttl, url) = (Duration::from_secs(2), backups.at("carts"));
     let batch = vec![
         Mutation::put("cart", "old").with_ttl(ttl),
-        Mutation::put("cart-gone", "old").until(1),
+        Mutation::put("cart-gone", "old").with_ttl(std::time::UNIX_EPOCH + Duration::from_secs(1)),
         Mutation::put("z", ""),
     ];
-    let client::Applied::Committed { commit_ts, .. } = shop.txn.apply(Vec::new(), batch).await.unwrap() else {
+    let client::Applied::Committed { commit_ts, .. } = shop.txn.try_apply(Vec::new(), batch).await.unwrap() else {
         panic!("the batch has no checks");
     };
     shop.raw.put_with_ttl("cart", "old", ttl).await.unwrap();
@@ -230,7 +230,7 @@ async fn a_backup_offers_nothing_of_a_keyspace_that_was_removed_meanwhile() {
     );
     let whole = format!("restore --from {url} --dry-run");
     must_say(&cluster, &whole, 2, "because it was removed meanwhile");
-    assert_eq!(ctl(&cluster, &format!("{whole} --allow gaps"), 0).0["selected_pairs"], 2);
+    assert_eq!(ctl(&cluster, &format!("{whole}ow gaps"), 0).0["selected_pairs"], 2);
 }
 
 #[test]
@@ -250,7 +250,7 @@ async fn a_whole_cluster_switches_over_and_fails_back() {
     let [from_east, from_west] = [&east, &west].map(|cluster| format!("--from {}", cluster.endpoints().join(",")));
     create(&east, "closed").await.put_both("key", "kept").await;
     ctl(&east, "keyspace disable closed", 0);
-    let mut follower = follow_source(&west, &east, &["--all"]);
+    let mut follower = follow_source(&west, &east, &[]);
     let is_following = async |cluster: &Cluster| {
         column(cluster, &["job"], "phase")
             .iter()
@@ -265,7 +265,7 @@ async fn a_whole_cluster_switches_over_and_fails_back() {
     assert!(kinds == ["txn", "raw"] || kinds == ["raw", "txn"], "{kinds:?}");
     assert_eq!(column(&west, &["standby"], "role"), ["standby"; 2]);
     must_say(&west, &format!("standby follow {from_east} --prefix a"), 2, "--txn or --raw");
-    ctl(&west, &format!("switch-over {from_east} --yes"), 0);
+    ctl(&west, &format!("standby switch-over {from_east} --yes"), 0);
     let repetition = format!("standby switch-over {from_east} --yes");
     must_say(&west, &repetition, 0, "already switched over");
     assert_eq!(column(&west, &["standby"], "role"), ["primary"]);
@@ -276,16 +276,13 @@ async fn a_whole_cluster_switches_over_and_fails_back() {
     let moved = Clients::of_keyspace(&west, "late").await;
     moved.must_both_be(&[("key", "last")]).await;
     must_say(&west, "get --keyspace closed key", 2, "is disabled");
-    assert_eq!(
-        ctl(&west, &format!("migrate {from_east} --all --compare"), 0).0["target_pairs"],
-        2
-    );
+    assert_eq!(ctl(&west, &format!("standby compare {from_east}"), 0).0["target_pairs"], 2);
 
     // The old primary has nothing to lose, so it follows without --yes.
-    let follower = follow_source(&east, &west, &["--all"]);
+    let follower = follow_source(&east, &west, &[]);
     wait_until("the reversed standby", async || is_following(&east).await).await;
     for line in [
-        "revoke app",
+        "grants remove app",
         "keyspace create stray",
         "keyspace enable closed",
         "put --keyspace late key stray",
@@ -300,20 +297,20 @@ async fn a_whole_cluster_switches_over_and_fails_back() {
     moved.commit(&[("key", Some("lost"))]).await;
     must_say(
         &east,
-        &format!("switch-over {from_west} --yes --wait 1ms"),
+        &format!("standby switch-over {from_west} --yes --wait 1ms"),
         2,
         "nothing was changed",
     );
-    ctl(&east, "promote --yes", 0);
+    ctl(&east, "standby promote --yes", 0);
     // Both clusters accept writes now, so no switchover is in effect.
     must_say(&west, &repetition, 1, "no standby");
     must_say(&east, &format!("standby switch-over {from_west} --yes"), 1, "no standby");
     // The promotion bars only the old primary from a single keyspace. Another source gets the usual question.
     for (source, expected) in [(&from_west, "were promoted"), (&from_east, "deletes 1 ")] {
-        let line = format!("migrate {source} --from-keyspace 0 --keyspace late --txn --follow --allow-empty");
+        let line = format!("standby follow {source} --from-keyspace 0 --keyspace late --txnow-empty");
         must_say(&east, &line, 2, expected);
     }
-    let failback = format!("migrate {from_east} --all --follow");
+    let failback = format!("standby follow {from_east}");
     must_say(
         &west,
         &failback,
@@ -362,9 +359,5 @@ async fn a_keyspace_is_removed_only_after_its_unfinished_restore_is_given_up() {
     must_say(&cluster, "keyspace remove trial --yes", 2, &format!("job remove {id}"));
     ctl(&cluster, &format!("job remove {id} --yes"), 0);
     ctl(&cluster, "keyspace remove trial --yes --erase-now", 0);
-    ctl(
-        &cluster,
-        &format!("backup create --allow-empty --to {}", backups.at("after")),
-        0,
-    );
+    ctl(&cluster, &format!("backup createow-empty --to {}", backups.at("after")), 0);
 }

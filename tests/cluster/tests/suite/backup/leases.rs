@@ -54,9 +54,9 @@ async fn a_resumed_restore_notices_changes_since_the_interruption() {
         2,
         "is unfinished",
     );
-    must_fail(&target, &["job", "forget", "--lost", "--yes"], 1, "no restore or standby");
-    must_fail(&target, &["job", "forget", id.as_str().unwrap()], 2, "--yes");
-    must_succeed(&target, &["job", "forget", id.as_str().unwrap(), "--yes"]);
+    must_fail(&target, &["job", "remove", "--lost", "--yes"], 1, "no restore or standby");
+    must_fail(&target, &["job", "remove", id.as_str().unwrap()], 2, "--yes");
+    must_succeed(&target, &["job", "remove", id.as_str().unwrap(), "--yes"]);
     // The rejected backup is reported until it is removed too.
     assert_eq!(column(&target, &["job"], "state"), ["failed"]);
     super::follower::forget(&target, "backup");
@@ -88,7 +88,15 @@ async fn a_second_job_is_rejected_until_the_first_has_died() {
     let others: [&[&str]; 3] = [
         &restore,
         &["backup", "create", "--to", &backups.at("full")],
-        &["migrate", "--from", &from, "--yes", "--checkpoint", &backups.at("checkpoint")],
+        &[
+            "data",
+            "migrate",
+            "--from",
+            &from,
+            "--yes",
+            "--checkpoint",
+            &backups.at("checkpoint"),
+        ],
     ];
     let others = others.map(|args| command(&target, args).stderr(Stdio::piped()).spawn().unwrap());
     for other in others.map(|other| other.wait_with_output().unwrap()) {

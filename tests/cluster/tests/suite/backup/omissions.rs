@@ -19,7 +19,7 @@ async fn a_switchover_leaves_no_other_kind_of_keys_behind() {
     must_fail(&target, &switch_over, 2, "follow them with --raw");
 
     primary.put_both("key", "2").await;
-    let _raw = follow_source(&target, &source, &[]);
+    let _raw = follow_source(&target, &source, &["--raw"]);
     wait_until("the switchover", async || target.ctl(&switch_over).status.success()).await;
     standby.must_both_be(&[("key", "2")]).await;
 }

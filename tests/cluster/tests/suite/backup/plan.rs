@@ -40,8 +40,11 @@ async fn space_and_rules_are_checked_before_anything_is_deleted() {
         random.fill_bytes(&mut noise);
         original.raw.put(key, noise).await.unwrap();
     }
-    must_succeed(&source, &["rule", "set", "app/one", "--count", "1", "--start", "b", "--yes"]);
-    must_succeed(&source, &["scheduler", "location-labels", "zone"]);
+    must_succeed(
+        &source,
+        &["placement", "rule", "set", "app/one", "--count", "1", "--start", "b", "--yes"],
+    );
+    must_succeed(&source, &["placement", "scheduler", "location-labels", "zone"]);
     must_succeed(&source, &["backup", "create", "--to", &url]);
 
     let mut target = Cluster::one(&["--labels", "zone=a"]);
@@ -81,7 +84,10 @@ async fn space_and_rules_are_checked_before_anything_is_deleted() {
         "free disk space",
     );
     clients.must_both_be(&[("live", "1")]).await;
-    assert_eq!(column(&target, &["rule", "list"], "rule"), ["pd/default"]);
+    assert_eq!(
+        column(&target, &["placement", "rule", "list"], "placement rule"),
+        ["pd/default"]
+    );
     assert!(column(&target, &["job"], "state").is_empty());
 }
 

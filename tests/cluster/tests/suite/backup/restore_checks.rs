@@ -97,7 +97,7 @@ async fn jobs_respect_the_restores_and_fences_that_have_lost_their_records() {
     let (restore, create) = (["restore", "--from", &full, "--yes"], ["backup", "create", "--to", &other]);
     let (flashback, forget) = (
         ["flashback", "--to-time", &to_time, "--yes"],
-        ["job", "forget", "--lost", "--yes"],
+        ["job", "remove", "--lost", "--yes"],
     );
 
     close_as(Holder::Standby, &cluster, &spans("x")).await;

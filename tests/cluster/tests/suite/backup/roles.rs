@@ -21,7 +21,7 @@ async fn a_client_runs_a_standby_but_cannot_promote_flash_back_or_back_up() {
     let must_be_denied = |args: &[&str]| must_fail(&target, &[args, &app].concat(), 2, "admin-allowed-cn");
     let jobs = || target.ctl_json(&["job"]);
 
-    let now = target.ctl_json(&["tso"])[0]["ts"].to_string();
+    let now = target.ctl_json(&["debug", "tso"])[0]["ts"].to_string();
     must_be_denied(&["flashback", "--to-time", &now, "--yes"]);
     must_be_denied(&["backup", "follow", "--to", &dir.at("log")]);
     // Only the report of the failed backup remains, which holds nothing.
@@ -41,7 +41,7 @@ async fn a_client_runs_a_standby_but_cannot_promote_flash_back_or_back_up() {
     let follower = Background::ctl(&target, &[&follow[..], &app].concat());
     wait_until("the standby", async || jobs().iter().any(|job| job["phase"] == "follow")).await;
     must_stop(follower);
-    must_be_denied(&["promote", "--yes"]);
+    must_be_denied(&["standby", "promote", "--yes"]);
     assert_eq!(jobs()[0]["kind"], "standby");
-    must_succeed(&target, &[&["promote", "--yes"][..], &db].concat());
+    must_succeed(&target, &[&["standby", "promote", "--yes"][..], &db].concat());
 }

@@ -295,7 +295,7 @@ fn errors_name_their_cause_and_no_credentials() {
     for (args, expected) in [
         (&["backup", "list", &url][..], "refused"),
         (&["backup", "create", &url], "unexpected argument"),
-        (&["import", &url], "cannot read"),
+        (&["data", "import", &url], "cannot read"),
     ] {
         let mut command = Command::new(test_cluster::ferrite());
         let output = command

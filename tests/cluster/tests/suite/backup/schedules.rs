@@ -233,7 +233,7 @@ fn a_promotion_ends_the_schedule_of_its_standby() {
     ctl(&target, "standby start mistyped");
     ctl(&target, "standby start east");
     for value in ["copied", "followed"] {
-        for kind in ["", " --txn"] {
+        for kind in [" --raw", " --txn"] {
             ctl(&source, &format!("put key {value}{kind}"));
         }
         wait_for_text(&target, "get key --txn --stale", value);
@@ -243,14 +243,14 @@ fn a_promotion_ends_the_schedule_of_its_standby() {
     wait_for_row(&target, "backup schedule", |row| row["state"] == "ok");
     must_fail(&target, &words(&catch_up), 2, "pass --yes");
     must_fail(&target, &words("standby start mistyped"), 2, "already follows source east");
-    wait_for_row(&target, "promote --yes", |_| true);
+    wait_for_row(&target, "standby promote --yes", |_| true);
     assert_eq!(ctl(&target, "backup schedule"), Value::Null);
-    for line in ["get key", "get key --txn"] {
+    for line in ["get key --raw", "get key"] {
         assert_eq!(ctl(&target, line)["value"], "followed");
     }
 
     ctl(&target, "put key own --txn");
-    ctl(&target, "backup schedule create again --standby-of east");
+    ctl(&target, "standby start east --name again");
     wait_for_text(&target, "status", "its standby failed");
     assert_eq!(ctl(&target, "get key --txn")["value"], "own");
 }
@@ -261,13 +261,16 @@ fn a_switchover_is_no_failure_of_its_standby() {
     let (source, target, dir) = (Cluster::one_short(&[]), Cluster::one_short(&[]), Backups::new());
     let config = format!("[[sources]]\nname = 'east'\npd-addr = {:?}", source.endpoints());
     let agent = Agent::start("a", dir.0.path(), &target.endpoints(), &config).unwrap();
-    ctl(&source, "put key copied");
-    ctl(&target, "backup schedule create mirror --standby-of east");
+    ctl(&source, "put key copied --raw");
+    ctl(&target, "standby start east --name mirror");
     wait_for_row(&target, "backup schedule", |row| row["state"] == "ok");
     ctl(&source, "put key last --txn");
-    ctl(&target, &format!("switch-over --from {} --yes", source.endpoints()[0]));
+    ctl(
+        &target,
+        &format!("standby switch-over --from {} --yes", source.endpoints()[0]),
+    );
     assert_eq!(ctl(&target, "get key --txn")["value"], "last");
-    assert_eq!(ctl(&target, "get key")["value"], "copied");
+    assert_eq!(ctl(&target, "get key --raw")["value"], "copied");
     target
         .wait_until("the run ends", || agent.log().contains("the run has"))
         .unwrap();

@@ -1,4 +1,4 @@
-//! `migrate --follow` and `promote`.
+//! `standby follow` and `standby promote`.
 
 mod chains;
 mod fences;
@@ -21,7 +21,10 @@ fn all_keys() -> [Span; 2] {
 }
 
 fn follow_both(target: &Cluster, source: &Cluster) -> [Background; 2] {
-    [follow_source(target, source, &["--txn"]), follow_source(target, source, &[])]
+    [
+        follow_source(target, source, &["--txn"]),
+        follow_source(target, source, &["--raw"]),
+    ]
 }
 
 /// Waits until two running followers can recover the current time of `primary`.
@@ -36,7 +39,7 @@ async fn must_both_catch_up(standby: &Clients, primary: &Clients) {
 
 #[track_caller]
 fn export_must_fail(cluster: &Cluster, args: &[&str], error: &str) {
-    must_fail(cluster, &[&["export"], args].concat(), 2, error);
+    must_fail(cluster, &[&["data", "export"], args].concat(), 2, error);
 }
 
 /// Returns clients that read and write with the tokens of the cluster's latest followers.
@@ -64,8 +67,8 @@ async fn a_standby_follows_a_flashback_and_a_restore_and_is_promoted_once() {
         .await;
     must_succeed(&source, &["backup", "create", "--to", &old, "--prefix", "m"]);
     standby.commit(&[("a", Some("other")), ("stray", Some("1"))]).await;
-    must_fail(&target, &["promote", "--yes"], 1, "no standby");
-    must_fail(&target, &migrate(&from, &["--txn", "--follow"]), 2, "overwrite or delete");
+    must_fail(&target, &["standby", "promote", "--yes"], 1, "no standby");
+    must_fail(&target, &standby_args("follow", &from, &["--txn"]), 2, "overwrite or delete");
 
     let follower = follow_source(&target, &source, &["--txn", "--yes"]);
     let copied = must_catch_up(STANDBY, &standby, &primary).await.to_string();
@@ -76,9 +79,9 @@ async fn a_standby_follows_a_flashback_and_a_restore_and_is_promoted_once() {
     must_catch_up(STANDBY, &standby, &primary).await;
     assert_eq!(as_follower(&target).await.txn_pairs().await, primary.txn_pairs().await);
     must_report(&target, "job_running", STANDBY).await;
-    must_fail(&target, &migrate(&from, &["--txn", "--follow"]), 2, "is running");
-    must_fail(&target, &["promote", "--yes"], 2, "still following");
-    must_succeed(&target, &migrate(&from, &["--txn", "--compare"]));
+    must_fail(&target, &standby_args("follow", &from, &["--txn"]), 2, "is running");
+    must_fail(&target, &["standby", "promote", "--yes"], 2, "still following");
+    must_succeed(&target, &standby_args("compare", &from, &["--txn"]));
     must_stop(follower);
 
     // The lost source may be replaced by a new cluster, while a supervisor restarts the follower.
@@ -112,21 +115,29 @@ async fn a_standby_follows_a_flashback_and_a_restore_and_is_promoted_once() {
             ("new", Some("half")),
         ])
         .await;
-    assert_eq!(test_cluster::rows(&run(&target, &["promote"], 2))[0]["keys_to_undo"], 3);
-    let promoted = must_succeed(&target, &["promote", "--yes"]);
+    assert_eq!(
+        test_cluster::rows(&run(&target, &["standby", "promote"], 2))[0]["keys_to_undo"],
+        3
+    );
+    let promoted = must_succeed(&target, &["standby", "promote", "--yes"]);
     assert_eq!(
         (&promoted["source_ts"], &promoted["undone_keys"]),
         (&stopped["source_ts"], &3.into())
     );
     let expected = pairs(&[("a", "1"), ("m1", "old"), ("m2", "after")]);
     assert_eq!(standby.txn_pairs().await, expected);
-    must_succeed(&target, &migrate(&from, &["--txn", "--compare"]));
+    must_succeed(&target, &standby_args("compare", &from, &["--txn"]));
     let now = standby.txn.timestamp().await.unwrap();
     assert_eq!(standby.txn.gc(now).await.unwrap(), now);
 
-    must_fail(&target, &migrate(&from, &["--txn", "--follow", "--yes"]), 2, "were promoted");
+    must_fail(
+        &target,
+        &standby_args("follow", &from, &["--txn", "--yes"]),
+        2,
+        "were promoted",
+    );
     forget(&target, "promote");
-    must_fail(&target, &migrate(&from, &["--txn", "--follow"]), 2, "overwrite or delete");
+    must_fail(&target, &standby_args("follow", &from, &["--txn"]), 2, "overwrite or delete");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
@@ -138,7 +149,7 @@ async fn a_raw_standby_keeps_ttls_and_copies_again_after_the_source_has_collecte
     let primary = Clients::of_keyspace(&source, "shop").await;
     let standby = Clients::of_keyspace(&target, "DEFAULT").await;
     let (args, hour) = (
-        ["--from-keyspace", "shop", "--keyspace", "DEFAULT"],
+        ["--raw", "--from-keyspace", "shop", "--keyspace", "DEFAULT"],
         Duration::from_secs(3600),
     );
     primary.raw.batch_put([("a", "1"), ("b", "1"), ("c", "1")]).await.unwrap();
@@ -161,7 +172,7 @@ async fn a_raw_standby_keeps_ttls_and_copies_again_after_the_source_has_collecte
     let follower = follow_source(&target, &source, &args);
     must_catch_up(STANDBY, &standby, &primary).await;
     must_stop(follower);
-    must_succeed(&target, &["promote", "--yes"]);
+    must_succeed(&target, &["standby", "promote", "--yes"]);
     assert_eq!(standby.raw_pairs().await, pairs(&[("a", "2"), ("e", "2"), ("f", "3")]));
 }
 
@@ -182,18 +193,23 @@ async fn promote_and_forget_stay_within_the_given_keyspace() {
 
     let job = must_succeed(&cluster, &["job"]);
     let id = job["id"].as_str().unwrap();
-    must_fail(&cluster, &["promote", "--keyspace", "shop", "--yes"], 1, "no standby");
     must_fail(
         &cluster,
-        &["promote", id, "--keyspace", "shop", "--yes"],
+        &["standby", "promote", "--keyspace", "shop", "--yes"],
+        1,
+        "no standby",
+    );
+    must_fail(
+        &cluster,
+        &["standby", "promote", id, "--keyspace", "shop", "--yes"],
         2,
         "another keyspace",
     );
     must_fail(
         &cluster,
-        &["job", "forget", id, "--keyspace", "shop", "--yes"],
+        &["job", "remove", id, "--keyspace", "shop", "--yes"],
         2,
         "differs from --keyspace",
     );
-    must_succeed(&cluster, &["promote", "--keyspace", "blog", "--yes"]);
+    must_succeed(&cluster, &["standby", "promote", "--keyspace", "blog", "--yes"]);
 }

@@ -64,7 +64,7 @@ impl Mirror {
             }
         }
         self.watch = Some(watch);
-        Ok(batch.checkpoint)
+        Ok(batch.checkpoint.ts)
     }
 }
 
@@ -117,10 +117,10 @@ async fn a_watch_and_a_log_follow_imports_range_deletions_flashbacks_and_restore
     .unwrap();
 
     for command in [
-        &["import", &file][..],
-        &["import", &file, "--txn"],
-        &["del-range", "--prefix", "c", "--yes"],
-        &["del-range", "--prefix", "c", "--yes", "--txn"],
+        &["data", "import", &file, "--raw"][..],
+        &["data", "import", &file, "--txn"],
+        &["del", "--prefix", "c", "--yes", "--raw"],
+        &["del", "--prefix", "c", "--yes", "--txn"],
     ] {
         must_succeed(&cluster, command);
         assert_eq!(must_match(&mut mirrors).await, [""; 0], "{command:?}");
@@ -128,7 +128,9 @@ async fn a_watch_and_a_log_follow_imports_range_deletions_flashbacks_and_restore
     let changed = [("a", "new"), ("b", "old"), ("d", "new")];
     clients.must_both_be(&changed).await;
     let mut txn = clients.txn.begin(TxnOptions::default());
-    txn.put_until_ms("b", "old", EXPIRES_AT_MS).await.unwrap();
+    txn.put_with_ttl("b", "old", std::time::UNIX_EPOCH + Duration::from_millis(EXPIRES_AT_MS))
+        .await
+        .unwrap();
     txn.commit().await.unwrap();
     let after = must_catch_up(CONTINUOUS_BACKUP, &clients, &clients).await.0.to_string();
     must_succeed(&cluster, &["flashback", "--to-time", &before, "--yes"]);
@@ -147,7 +149,7 @@ async fn a_watch_and_a_log_follow_imports_range_deletions_flashbacks_and_restore
     }
     let restored = clients.txn.snapshot(clients.txn.timestamp().await.unwrap());
     assert_eq!(
-        restored.get_exact_entry("b").await.unwrap().unwrap().expires_at_ms,
+        restored.get_entry("b").await.unwrap().unwrap().expires_at_ms(),
         Some(EXPIRES_AT_MS)
     );
 }

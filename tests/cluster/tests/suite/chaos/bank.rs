@@ -165,7 +165,7 @@ impl Bank {
             Api::V1 => &[],
             Api::V2(_) => &["--keyspace", "0"],
         };
-        let output = cluster.ctl(&[&["locks", "--limit", "0", "--json"], keyspace].concat());
+        let output = cluster.ctl(&[&["debug", "locks", "--limit", "0", "--json"], keyspace].concat());
         ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
         let is_account = |row: &&Value| row["key"].as_str().is_some_and(|key| key.starts_with(ACCOUNT));
         Ok(rows(&output).iter().filter(is_account).count())

@@ -367,7 +367,6 @@ async fn run(faults: &mut Faults, api: Api, dir: &Path, campaign: Option<Duratio
     let options = ClientOptions {
         api: api.clone(),
         deadline: Duration::from_secs(10),
-        retry_undetermined: false,
         ..ClientOptions::default()
     };
     let run = Arc::new(Run {
@@ -380,7 +379,7 @@ async fn run(faults: &mut Faults, api: Api, dir: &Path, campaign: Option<Duratio
         events: Mutex::default(),
         is_over: AtomicBool::new(false),
     });
-    run.ctl_until_success(&["rule", "check", "--strict"]).await?;
+    run.ctl_until_success(&["placement", "rule", "check", "--strict"]).await?;
     let documents = Documents::create("json-", &faults.testbed.cluster, &run, seed).await?;
     let many_regions = ManyRegions::create(&faults.testbed.cluster, &run).await?;
     let mut clients = Clients {

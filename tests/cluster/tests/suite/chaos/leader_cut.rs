@@ -93,7 +93,7 @@ fn start(disk: &Disk, dir: &Path, delays: &SyncDelays) -> Result<Cluster> {
 fn leader(cluster: &Cluster) -> Result<usize> {
     let mut found = None;
     cluster.wait_until("the writers' region has a leader", || {
-        let region = cluster.ctl_json(&["region", "--key", &load::key(0)]).pop();
+        let region = cluster.ctl_json(&["region", "--raw", "--key", &load::key(0)]).pop();
         let store = region.and_then(|region| region["leader"].as_u64());
         let leads = |node: &usize| Some(cluster.nodes[*node].store_id()) == store;
         found = cluster.stores().into_iter().find(leads);
@@ -117,7 +117,6 @@ fn has_continued_a_log(dir: &Path) -> Result<bool> {
 async fn connect(cluster: &Cluster, deadline: Duration) -> Result<RawClient> {
     let options = ClientOptions {
         deadline,
-        retry_undetermined: false,
         ..ClientOptions::default()
     };
     Ok(RawClient::connect(&cluster.endpoints(), options).await?)

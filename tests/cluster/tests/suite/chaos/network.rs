@@ -16,7 +16,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use base::MonoTime;
 use bytes::Bytes;
-use client::{ClientOptions, RawClient, TxnClient};
+use client::{RawClient, TxnClient};
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
 use rand::{RngExt, SeedableRng};
@@ -104,11 +104,7 @@ async fn run(seed: u64) -> Result<()> {
     let parts = [vec![Part::Pd; PDS], vec![Part::Store; STORES]].concat();
     let cluster = Cluster::start_on((0..parts.len()).map(host).collect(), &parts, &args);
 
-    // Do not retry a write with an unknown outcome. It could be applied twice, the second time after later writes.
-    let options = ClientOptions {
-        retry_undetermined: false,
-        ..callers::options()
-    };
+    let options = callers::options();
     let client = RawClient::connect(&cluster.endpoints(), options.clone()).await?;
     let txns = TxnClient::connect(&cluster.endpoints(), options.clone()).await?;
     let bank = Bank::open(&cluster.endpoints(), &options, seed, TELLERS).await?;

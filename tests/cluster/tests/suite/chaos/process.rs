@@ -51,7 +51,6 @@ impl Store {
     async fn client(&self, deadline: Duration) -> Result<RawClient> {
         let options = ClientOptions {
             deadline,
-            retry_undetermined: false,
             ..ClientOptions::default()
         };
         Ok(RawClient::connect(&self.cluster.endpoints(), options).await?)

@@ -57,7 +57,7 @@ fn one_broken_link_stops_nothing() -> Result<()> {
         ensure!(client.timestamp().await? > safe_point && client.pd().is_relayed());
         ensure!(retry_ctl(&world.cluster, "member").contains("leader"));
         // The first grant requires a confirmation from every node.
-        retry_ctl(&world.cluster, "grant app write --prefix k/");
+        retry_ctl(&world.cluster, "grants add app write --prefix k/");
         must_keep_its_rights(&world.connect("app", &world.cluster.endpoints()[CUT]).await?).await?;
 
         world.cut_leader_from(&[])?;
@@ -123,7 +123,7 @@ impl World {
         cluster.nodes[CUT].add_args(&["--entry-addr", &entry()]);
         cluster.start_all();
         cluster.must_be_replicated();
-        retry_ctl(&cluster, "scheduler balance off");
+        retry_ctl(&cluster, "placement scheduler balance off");
         Ok(World { cluster, lan, dir })
     }
 
@@ -134,7 +134,7 @@ impl World {
                 let found = client.pd().region(base::codec::encode_bytes(key.as_bytes()).into()).await?;
                 let region = found.region.context("no region")?.id.to_string();
                 self.cluster
-                    .ctl(&["operator", "add", "transfer-leader", &region, &store.to_string()]);
+                    .ctl(&["placement", "operator", "add", "transfer-leader", &region, &store.to_string()]);
                 Ok(found.leader.is_some_and(|leader| leader.store_id == store))
             })
             .await?;

@@ -93,7 +93,7 @@ async fn follow(client: TxnClient, end: watch::Receiver<Ts>, buffer_bytes_max: u
     while mirror.checkpoint < *end.borrow() {
         let after = Some(mirror.checkpoint).filter(|checkpoint| *checkpoint > Ts(0));
         let options = WatchOptions {
-            after,
+            after: after.map(Into::into),
             snapshot: after.is_none(),
             old_values: true,
             progress_interval: Duration::from_secs(1),
@@ -133,7 +133,7 @@ impl Mirror {
         {
             let position = (txn[0].commit_ts, txn[0].start_ts);
             ensure!(
-                last < position && position.0 <= batch.checkpoint,
+                last < position && position.0 <= batch.checkpoint.ts,
                 "out of order after {last:?}: {txn:?}"
             );
             last = position;
@@ -148,7 +148,7 @@ impl Mirror {
             check_total(position.0, &Vec::from_iter(self.accounts.clone()))?;
             self.transactions += u64::from(!batch.snapshot);
         }
-        self.checkpoint = batch.checkpoint;
+        self.checkpoint = batch.checkpoint.ts;
         Ok(())
     }
 }
@@ -168,7 +168,6 @@ async fn run(seed: u64) -> Result<()> {
     cluster.must_be_replicated();
     let options = ClientOptions {
         deadline: Duration::from_secs(10),
-        retry_undetermined: false,
         ..ClientOptions::default()
     };
     let txn = TxnClient::connect(&cluster.endpoints(), options.clone()).await?;

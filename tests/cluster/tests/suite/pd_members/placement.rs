@@ -40,9 +40,9 @@ fn placement_rules_determine_replica_and_leader_locations() {
     for (node, zone) in [(1, "zone=z1"), (2, "zone=z1"), (3, "zone=z2"), (4, "zone=z3")] {
         cluster.restart_with(node, &["--labels", zone]);
     }
-    cluster.must_ctl(&["scheduler", "location-labels", "zone"]);
+    cluster.must_ctl(&["placement", "scheduler", "location-labels", "zone"]);
     // This looks like a query, and must not clear the labels.
-    cluster.new_ctl().line("scheduler location-labels").must_exit(2);
+    cluster.new_ctl().line("placement scheduler location-labels").must_exit(2);
     let (z1, z2, z3) = (zone(&cluster, "z1"), zone(&cluster, "z2"), zone(&cluster, "z3"));
     assert_eq!((z1.len(), z2.len(), z3.len()), (2, 1, 1));
     let one_in_each = |region: &Value| {
@@ -55,6 +55,7 @@ fn placement_rules_determine_replica_and_leader_locations() {
 
     // Put the leader in one zone, the followers in another, and a learner in the third.
     cluster.must_ctl(&[
+        "placement",
         "rule",
         "set",
         "app/leader",
@@ -66,6 +67,7 @@ fn placement_rules_determine_replica_and_leader_locations() {
         "zone=z2",
     ]);
     cluster.must_ctl(&[
+        "placement",
         "rule",
         "set",
         "app/follower",
@@ -77,6 +79,7 @@ fn placement_rules_determine_replica_and_leader_locations() {
         "zone=z1",
     ]);
     cluster.must_ctl(&[
+        "placement",
         "rule",
         "set",
         "app/copy",
@@ -97,43 +100,46 @@ fn placement_rules_determine_replica_and_leader_locations() {
         !regions.is_empty() && regions.iter().all(as_ruled)
     });
     cluster.must_ctl(&["put", "a", "1"]);
-    cluster.must_ctl(&["rule", "check"]);
-    assert_eq!(cluster.ctl_json(&["rule", "list"]).len(), 4, "and the default");
+    cluster.must_ctl(&["placement", "rule", "check"]);
+    assert_eq!(cluster.ctl_json(&["placement", "rule", "list"]).len(), 4, "and the default");
 
     // Without the rules, each zone has one replica again. Manual operators are executed, but only if the rules allow them.
     for rule in ["app/follower", "app/copy"] {
-        cluster.must_ctl(&["rule", "remove", rule]);
+        cluster.must_ctl(&["placement", "rule", "remove", rule]);
     }
-    assert!(!cluster.ctl(&["rule", "remove", "app/copy"]).status.success(), "it is gone");
+    assert!(
+        !cluster.ctl(&["placement", "rule", "remove", "app/copy"]).status.success(),
+        "it is gone"
+    );
     assert!(
         !cluster
-            .ctl(&["rule", "set", "app/leader", "--role", "follower", "--count", "3"])
+            .ctl(&["placement", "rule", "set", "app/leader", "--role", "follower", "--count", "3"])
             .status
             .success()
     );
-    cluster.must_ctl(&["rule", "remove", "app/leader"]);
+    cluster.must_ctl(&["placement", "rule", "remove", "app/leader"]);
     // The move is not finished until the surplus replica is removed.
     let is_at_rest = |region: &Value| one_in_each(region) && numbers(&region["learners"]).is_empty();
     wait_for(&cluster, &["region"], |regions| {
         !regions.is_empty() && regions.iter().all(is_at_rest)
     });
-    let fewer = ["rule", "set", "app/one", "--count", "1", "--yes"];
+    let fewer = ["placement", "rule", "set", "app/one", "--count", "1", "--yes"];
     assert!(!cluster.ctl(&fewer[..5]).status.success(), "copies would be deleted");
-    cluster.must_ctl(&["scheduler", "remove", "balance-leader"]);
+    cluster.must_ctl(&["placement", "scheduler", "remove", "balance-leader"]);
     let region = cluster.ctl_json(&["region"])[0].clone();
     let (id, other) = (region["id"].to_string(), z3[0]);
-    cluster.must_ctl(&["operator", "add", "transfer-leader", &id, &other.to_string()]);
+    cluster.must_ctl(&["placement", "operator", "add", "transfer-leader", &id, &other.to_string()]);
     wait_for(&cluster, &["region", &id], |regions| {
         regions.iter().any(|region| region["leader"].as_u64() == Some(other))
     });
     assert!(
         !cluster
-            .ctl(&["operator", "add", "transfer-leader", &id, "999"])
+            .ctl(&["placement", "operator", "add", "transfer-leader", &id, "999"])
             .status
             .success()
     );
     let state = |name: &str| {
-        let all = cluster.ctl_json(&["scheduler", "list"]);
+        let all = cluster.ctl_json(&["placement", "scheduler", "list"]);
         all.iter()
             .find(|one| one["scheduler"] == name)
             .map(|one| one["state"].clone())
@@ -142,7 +148,7 @@ fn placement_rules_determine_replica_and_leader_locations() {
         (state("balance-leader"), state("balance-region")),
         (Some("off".into()), Some("on".into()))
     );
-    assert_eq!(cluster.ctl(&["hot"]).status.code(), Some(0));
+    assert_eq!(cluster.ctl(&["placement", "hot"]).status.code(), Some(0));
     assert!(!cluster.ctl_json(&["member"]).iter().any(|member| member["role"] == "learner"));
     cluster.must_ctl(&["put", "a", "2"]);
     cluster.must_ctl(&fewer);
@@ -165,11 +171,11 @@ fn grant_leader_and_evict_leader_move_leadership() {
     for id in [ids[0], ids[1], ids[0]] {
         for (scheduler, leads) in [("grant-leader", true), ("evict-leader", false)] {
             let store = id.to_string();
-            cluster.must_ctl(&["scheduler", "add", scheduler, &store]);
+            cluster.must_ctl(&["placement", "scheduler", "add", scheduler, &store]);
             wait_for(&cluster, &["region"], |regions| {
                 !regions.is_empty() && regions.iter().all(|region| (region["leader"].as_u64() == Some(id)) == leads)
             });
-            cluster.must_ctl(&["scheduler", "remove", scheduler, &store]);
+            cluster.must_ctl(&["placement", "scheduler", "remove", scheduler, &store]);
         }
     }
     let limit = |store: &str, copies: &str| cluster.ctl(&["store", "limit", store, copies]).status.success();

@@ -65,8 +65,8 @@ fn must_be_whole(cluster: &Cluster) {
         let members = retry_ctl(cluster, "member --json");
         (members.lines().count() == 3 && !members.contains("learner")).then_some(())
     });
-    retry_ctl(cluster, "rule check --strict");
-    assert_eq!(retry_ctl(cluster, "get k"), "kept\n");
+    retry_ctl(cluster, "placement rule check --strict");
+    assert_eq!(retry_ctl(cluster, "get k"), "kept");
 }
 
 #[test]
@@ -77,7 +77,7 @@ fn a_single_node_without_pd_data_creates_no_cluster() {
     must_stop_with(&mut cluster.nodes[0], "ferrite ctl offline found-pd");
     offline(&cluster, "found-pd", 0);
     restart(&mut cluster.nodes[0]);
-    assert_eq!(retry_ctl(&cluster, "get k"), "kept\n");
+    assert_eq!(retry_ctl(&cluster, "get k"), "kept");
 }
 
 #[test]
@@ -94,7 +94,7 @@ fn initial_members_without_pd_data_create_no_cluster() {
     offline(&cluster, "found-pd", 0);
     restart(&mut cluster.nodes[0]);
     cluster.nodes.iter_mut().for_each(Node::must_be_ready);
-    assert_eq!(retry_ctl(&cluster, "get k"), "kept\n");
+    assert_eq!(retry_ctl(&cluster, "get k"), "kept");
 }
 
 #[test]
@@ -154,7 +154,7 @@ fn a_rolled_back_store_does_not_vote_and_is_rebuilt() {
     eventually(&cluster, "the old replica is removed", || are_equal().then_some(()));
     cluster.must_be_replicated();
     eventually(&cluster, "the new replica is complete", || are_equal().then_some(()));
-    assert_eq!(retry_ctl(&cluster, "get k"), "newer\n");
+    assert_eq!(retry_ctl(&cluster, "get k"), "newer");
 }
 
 /// Only the first node remembers that the second one has got further than its copy.
@@ -179,7 +179,7 @@ fn a_copied_node_helps_to_serve_nothing_until_all_others_have_responded() {
     let mut cluster = with_copy_and_lagging_node();
     assert!(!cluster.ctl(&["get", "k", "--timeout", "4s"]).status.success());
     cluster.nodes[0].start();
-    assert_eq!(retry_ctl(&cluster, "get k"), "newer\n");
+    assert_eq!(retry_ctl(&cluster, "get k"), "newer");
 }
 
 #[test]
@@ -202,7 +202,7 @@ fn a_copy_of_a_running_node_is_noticed_if_it_overwrites_the_original() {
 fn an_operator_can_accept_a_copy_that_waits() {
     let cluster = with_copy_and_lagging_node();
     cluster.nodes[1].accept_copy();
-    assert_eq!(retry_ctl(&cluster, "get k"), "kept\n");
+    assert_eq!(retry_ctl(&cluster, "get k"), "kept");
 }
 
 #[test]
@@ -218,7 +218,7 @@ fn a_copy_of_the_whole_cluster_starts_with_paused_schedules() {
             roll_back(node.data_dir());
         }
         cluster.start_all();
-        assert_eq!(retry_ctl(&cluster, "get k"), "kept\n");
+        assert_eq!(retry_ctl(&cluster, "get k"), "kept");
     }
     eventually(&cluster, "the schedule is paused", || is_paused(&cluster).then_some(()));
 }
@@ -237,7 +237,7 @@ fn a_missing_volume_creates_no_second_cluster() {
     std::fs::create_dir_all(node.data_dir()).unwrap();
     roll_back(node.data_dir());
     restart(node);
-    assert_eq!(retry_ctl(&cluster, "get k"), "kept\n");
+    assert_eq!(retry_ctl(&cluster, "get k"), "kept");
 
     cluster.nodes[0].stop();
     cluster.nodes[0].wipe();
@@ -377,7 +377,7 @@ fn the_only_replica_stays_behind_until_its_loss_is_accepted() {
     eventually(&cluster, "the region is recovered", || is_recovered().then_some(()));
     cluster.nodes[1].kill();
     restart(&mut cluster.nodes[1]);
-    assert_eq!(retry_ctl(&cluster, "get k"), "kept\n");
+    assert_eq!(retry_ctl(&cluster, "get k"), "kept");
 
     let join = cluster.endpoints().join(",");
     let store = &mut cluster.nodes[1];
@@ -403,7 +403,7 @@ fn a_store_stops_with_advice_if_all_of_pd_was_rolled_back() {
     cluster.nodes[0].kill();
     offline(&cluster, "unsafe-recover-pd", 0);
     cluster.start_all();
-    assert_eq!(retry_ctl(&cluster, "get k"), "kept\n");
+    assert_eq!(retry_ctl(&cluster, "get k"), "kept");
 }
 
 #[test]
@@ -417,7 +417,7 @@ fn a_store_skips_join_addresses_of_other_clusters() {
     let flags = format!("server --join {join} --addr 127.0.0.1:0 --status-addr {}", store.status);
     store.set_command(test_cluster::ferrite(), &flags);
     restart(store);
-    assert_eq!(retry_ctl(&cluster, "get k"), "kept\n");
+    assert_eq!(retry_ctl(&cluster, "get k"), "kept");
 }
 
 /// Follows docs/operate/recover.md, after one replacement was started too early.
@@ -448,7 +448,7 @@ fn two_of_three_machines_are_replaced() {
     offline(&cluster, "unsafe-recover-pd", 0);
     restart(&mut cluster.nodes[0]);
     retry_ctl(&cluster, &format!("unsafe-recover --lost-stores {lost} --yes"));
-    assert_eq!(retry_ctl(&cluster, "get k"), "kept\n");
+    assert_eq!(retry_ctl(&cluster, "get k"), "kept");
     cluster.nodes[1..].iter_mut().for_each(restart);
     must_be_whole(&cluster);
 }

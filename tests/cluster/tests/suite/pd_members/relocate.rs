@@ -54,11 +54,11 @@ fn check_copy_is_independent(parts: &[Part]) -> Cluster {
     started.iter_mut().for_each(Node::start);
     started.iter_mut().for_each(Node::must_be_ready);
     assert!(store_addresses(&copy).iter().all(|address| !addresses.contains(address)));
-    assert_eq!(retry_ctl(&copy, "get k"), "before\n");
+    assert_eq!(retry_ctl(&copy, "get k"), "before");
     retry_ctl(&copy, "put k copy");
-    assert_eq!(retry_ctl(&original, "get k"), "before\n");
+    assert_eq!(retry_ctl(&original, "get k"), "before");
     retry_ctl(&original, "put k original");
-    assert_eq!(retry_ctl(&copy, "get k"), "copy\n");
+    assert_eq!(retry_ctl(&copy, "get k"), "copy");
     assert_eq!(store_addresses(&original), addresses);
     copy
 }
@@ -110,9 +110,9 @@ fn a_copy_with_three_pd_members_runs_beside_its_original() {
     });
     copy.nodes[..3].iter_mut().for_each(Node::kill);
     copy.start_all();
-    retry_ctl(&copy, "scheduler location-labels zone");
+    retry_ctl(&copy, "placement scheduler location-labels zone");
     copy.nodes[0].kill();
-    assert_eq!(retry_ctl(&copy, "get k"), "copy\n");
+    assert_eq!(retry_ctl(&copy, "get k"), "copy");
 }
 
 #[test]
@@ -139,7 +139,7 @@ fn a_copied_node_replaces_its_original_only_once_that_has_stopped() {
         std::fs::rename(original.nodes[index].data_dir(), node.data_dir()).unwrap();
         node.start();
         node.must_be_ready();
-        assert_eq!(retry_ctl(&original, "get k"), "before\n");
+        assert_eq!(retry_ctl(&original, "get k"), "before");
     }
 }
 
@@ -164,7 +164,7 @@ fn a_running_store_stops_once_its_copy_has_replaced_it() {
     assert_eq!(replaced.must_exit().code(), Some(2));
     let log = replaced.log();
     assert!(log.contains("a copy of this store has started"), "{log}");
-    assert_eq!(retry_ctl(&original, "get k"), "before\n");
+    assert_eq!(retry_ctl(&original, "get k"), "before");
 }
 
 /// The leader sends the wrong address only to that address, so the member's own state still has the right one.

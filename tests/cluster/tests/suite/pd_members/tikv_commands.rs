@@ -130,7 +130,7 @@ fn tikv_command_lines_start_a_cluster_that_pd_ctl_requests_manage() {
         http(cluster, "DELETE", "members/name/pd2", &Value::Null);
         (http(cluster, "GET", "members", &Value::Null)?["members"].as_array()?.len() == 2).then_some(())
     });
-    assert_eq!(retry_ctl(cluster, "get a"), "value\n");
+    assert_eq!(retry_ctl(cluster, "get a"), "value");
 }
 
 /// tidb-operator replaces `--initial-cluster` with the URLs in the file `join`.
@@ -154,6 +154,6 @@ fn all_members_restart_together_from_their_join_files() {
     }
     cluster.nodes[..3].iter_mut().for_each(Node::start);
     cluster.nodes[..3].iter_mut().for_each(Node::must_be_ready);
-    assert_eq!(retry_ctl(cluster, "get a"), "value\n");
+    assert_eq!(retry_ctl(cluster, "get a"), "value");
     assert_eq!(eventually(cluster, "members", || members(cluster)), before);
 }

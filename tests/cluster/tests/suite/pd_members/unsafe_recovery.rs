@@ -130,11 +130,11 @@ fn dir(cluster: &Cluster, node: usize) -> String {
 /// the writes, each of which three of the other four acknowledge. Also returns the store IDs.
 async fn one_of_five_is_behind(start: Start) -> (Cluster, tempfile::NamedTempFile, Vec<u64>, RawClient, Written) {
     let (mut cluster, config) = start_with(start, 5);
-    must(&cluster, &["rule", "set", "app/copies", "--count", "5"]);
+    must(&cluster, &["placement", "rule", "set", "app/copies", "--count", "5"]);
     let ids: Vec<u64> = (1..=5).map(|node| cluster.nodes[node].store_id()).collect();
     must_be_placed_on(&cluster, &ids);
     // Each new leader appends an entry, and the Raft logs must stop growing when the writes stop.
-    must(&cluster, &["scheduler", "remove", "balance-leader"]);
+    must(&cluster, &["placement", "scheduler", "remove", "balance-leader"]);
     let client = connect(&cluster).await;
     let mut written = Written::new();
     write(&client, &mut written, "early", 20).await;
@@ -404,7 +404,7 @@ async fn pd_is_rebuilt_from_a_store_after_all_members_are_lost() {
     assert!(client.pd().timestamp().await.expect("a timestamp") > before);
     must_read_all(&client, &written).await;
     write(&client, &mut written, "after", 5).await;
-    must_in_time(&cluster, &["rule", "check"]);
+    must_in_time(&cluster, &["placement", "rule", "check"]);
 }
 
 /// While a store is down, its regions move to stores that its peers do not know. PD gives the stale peers the stores to ask.
@@ -416,13 +416,23 @@ fn returning_store_destroys_its_stale_peers() {
     let ids: Vec<u64> = (1..=4).map(|node| cluster.nodes[node].store_id()).collect();
     must(
         &cluster,
-        &["rule", "set", "app/copies", "--count", "3", "--constraint", "zone!=new"],
+        &[
+            "placement",
+            "rule",
+            "set",
+            "app/copies",
+            "--count",
+            "3",
+            "--constraint",
+            "zone!=new",
+        ],
     );
     must_be_placed_on(&cluster, &ids[..3]);
     cluster.nodes[3].kill();
     must(
         &cluster,
         &[
+            "placement",
             "rule",
             "set",
             "app/copies",
@@ -458,7 +468,15 @@ fn must_place_apart(cluster: &Cluster, most: u64, (one, there): (&str, u64)) {
             let (to, from) = if id == one { (there, most) } else { (most, there) };
             if *voters == serde_json::json!([from]) {
                 // PD rejects this while an operator is running. The loop retries it.
-                let _asked = cluster.ctl(&["operator", "add", "transfer-peer", &id, &from.to_string(), &to.to_string()]);
+                let _asked = cluster.ctl(&[
+                    "placement",
+                    "operator",
+                    "add",
+                    "transfer-peer",
+                    &id,
+                    &from.to_string(),
+                    &to.to_string(),
+                ]);
             }
             all_placed &= *voters == serde_json::json!([to]) && region["learners"] == serde_json::json!([]);
         }
@@ -474,12 +492,12 @@ fn must_place_apart(cluster: &Cluster, most: u64, (one, there): (&str, u64)) {
 #[ignore = "slow: waits for elections, or for stores to count as down"]
 async fn empty_region_replaces_one_that_lost_all_replicas() {
     let (mut cluster, _config) = start(2);
-    must(&cluster, &["scheduler", "balance", "off"]);
-    must(&cluster, &["rule", "set", "app/copies", "--count", "1", "--yes"]);
+    must(&cluster, &["placement", "scheduler", "balance", "off"]);
+    must(&cluster, &["placement", "rule", "set", "app/copies", "--count", "1", "--yes"]);
     let ids: Vec<u64> = (1..=2).map(|node| cluster.nodes[node].store_id()).collect();
     let (kept, lost) = (1, 2);
     let (kept_id, lost_id) = (ids[0], ids[1].to_string());
-    let region = rows(&must(&cluster, &["region", "--json", "--key", "c"]))[0]["id"].to_string();
+    let region = rows(&must(&cluster, &["region", "--json", "--raw", "--key", "c"]))[0]["id"].to_string();
     must_place_apart(&cluster, kept_id, (&region, ids[1]));
     let client = connect(&cluster).await;
     let mut written = Written::new();

@@ -47,9 +47,7 @@ fn completions_include_the_flags() {
         for word in ["check-config", "safe-to-stop", "remove-region", "placement"] {
             assert!(stdout(&output).contains(word), "{shell}: {word}");
         }
-        for hidden in ["del-range", "supervise"] {
-            assert!(!stdout(&output).contains(hidden), "{shell}: {hidden}");
-        }
+        assert!(!stdout(&output).contains("supervise"), "{shell} completes a hidden command");
     }
 }
 

@@ -59,7 +59,7 @@ impl Keys {
 fn wait_for_keys(cluster: &Cluster, is_expected: impl Fn(&Value) -> bool) -> Vec<Value> {
     let mut rows = Vec::new();
     WAIT.must_hold("the old keys are retired", || {
-        rows = cluster.ctl_json(&["encryption"]);
+        rows = cluster.ctl_json(&["security", "encryption"]);
         rows.len() == 2 && rows.iter().all(&is_expected)
     });
     rows
@@ -103,7 +103,7 @@ fn an_existing_node_is_encrypted_changes_its_keys_and_is_decrypted() {
     ] {
         cluster.must_run(&line);
     }
-    assert!(stderr(&cluster.ctl(&["encryption", "rotate"])).contains("encryption is off"));
+    assert!(stderr(&cluster.ctl(&["security", "encryption", "rotate"])).contains("security encryption is off"));
 
     keys.configure(&keys.master("a"));
     for copy in ["store/engine.rocksdb", "pd.before-move.2"] {
@@ -124,8 +124,8 @@ fn an_existing_node_is_encrypted_changes_its_keys_and_is_decrypted() {
     kill_process(cluster.nodes[0].pid(), Signal::HUP).unwrap();
     let page = |path| get(cluster.nodes[0].status, path, &[]).unwrap().1;
     WAIT.must_hold("the configuration is reloaded", || page("/config").contains("echo"));
-    cluster.must_run("encryption rotate");
-    cluster.must_run("compact");
+    cluster.must_run("security encryption rotate");
+    cluster.must_run("data compact");
     let second = wait_for_keys(&cluster, |row| row["master_key"] != first[0]["master_key"]);
     let (master, data) = (
         second[0]["master_key"].as_str().unwrap(),
@@ -150,7 +150,7 @@ fn an_existing_node_is_encrypted_changes_its_keys_and_is_decrypted() {
 
     keys.configure(&(keys.master("b") + "data-encryption-method = 'plaintext'"));
     restart(&mut cluster);
-    cluster.must_run("compact");
+    cluster.must_run("data compact");
     wait_for_keys(&cluster, |row| row["master_key"].is_null());
     keys.configure("");
     restart(&mut cluster);
@@ -238,7 +238,7 @@ fn a_change_of_the_master_key_that_cannot_be_written_is_repeated() {
     WAIT.must_hold("the change has failed", || node.log().contains("No space left"));
     // The failed write removes its temporary file, and with it the link.
     WAIT.must_hold("the master key has changed", || {
-        let rows = cluster.ctl_json(&["encryption"]);
+        let rows = cluster.ctl_json(&["security", "encryption"]);
         rows.iter().all(|row| row["master_key"] != first[0]["master_key"])
     });
 }
@@ -267,7 +267,7 @@ fn a_rotation_does_not_undo_a_concurrent_change_of_the_master_key() {
         fs::write(&gate, "").unwrap();
         std::thread::scope(|scope| {
             // The store and the PD member each get a request, so one waits for the other.
-            scope.spawn(|| cluster.must_run("encryption rotate"));
+            scope.spawn(|| cluster.must_run("security encryption rotate"));
             WAIT.must_hold("the command runs", || Path::new(&reached).exists());
             configure(name, &threshold);
             kill_process(node.pid(), Signal::HUP).unwrap();
@@ -279,7 +279,7 @@ fn a_rotation_does_not_undo_a_concurrent_change_of_the_master_key() {
             get(node.status, "/config", &[]).unwrap().1.contains(&threshold)
         });
         fs::remove_file(&reached).unwrap();
-        let after = cluster.ctl_json(&["encryption"]);
+        let after = cluster.ctl_json(&["security", "encryption"]);
         assert!(
             after.iter().all(|row| row["master_key"] != before[0]["master_key"]),
             "{after:?}"
@@ -375,7 +375,12 @@ async fn kills_during_rotations_lose_no_write() {
     for (key, value) in (0..written).map(pair) {
         assert_eq!(client.get(key).await.unwrap().unwrap(), value);
     }
-    let data_key = || cluster.ctl_json(&["encryption"]).last().map(|row| row["data_key"].clone());
+    let data_key = || {
+        cluster
+            .ctl_json(&["security", "encryption"])
+            .last()
+            .map(|row| row["data_key"].clone())
+    };
     let mut seen = Vec::new();
     WAIT.must_hold("a data key has rotated by age", || {
         seen.extend(data_key());
@@ -443,6 +448,6 @@ fn a_rotation_includes_a_store_that_has_just_joined() {
     wait_for_keys(&cluster, |row| row["data_key"] != "plaintext");
     cluster.add_store();
     cluster.wait_until_ready().unwrap();
-    let printed = cluster.must_run("encryption rotate");
+    let printed = cluster.must_run("security encryption rotate");
     assert_eq!(printed.matches(" current ").count(), 3, "{printed}");
 }

@@ -34,8 +34,8 @@ fn safe_to_stop(cluster: &Cluster, args: &[&str]) -> (Option<i32>, String) {
 fn process_and_store_metrics_and_the_version_are_exported() {
     let cluster = Cluster::one_short(&[]);
     let (node, id) = (&cluster.nodes[0], cluster.nodes[0].store_id());
-    assert!(cluster.ctl(&["put", "k", "v"]).status.success() && cluster.ctl(&["compact"]).status.success());
-    assert!(cluster.ctl(&["get", "k"]).status.success() && cluster.ctl(&["tso"]).status.success());
+    assert!(cluster.ctl(&["put", "--raw", "k", "v"]).status.success() && cluster.ctl(&["data", "compact"]).status.success());
+    assert!(cluster.ctl(&["get", "--raw", "k"]).status.success() && cluster.ctl(&["debug", "tso"]).status.success());
     let of_store = |name: &str| format!(r#"ferrite_{name}{{store="{id}"}}"#);
     let build = format!(
         r#"ferrite_build_info{{commit="{}",version="{}"}}"#,
@@ -59,13 +59,13 @@ fn process_and_store_metrics_and_the_version_are_exported() {
     }
     let lookups = |labels: &str| node.metric(&format!("ferrite_engine_cache_lookups_total{{{labels}}}"));
     WAIT.must_hold("a cached row is read", || {
-        cluster.ctl(&["get", "k"]).status.success() && lookups(r#"cache="row",outcome="hit""#) > 0.0
+        cluster.ctl(&["get", "--raw", "k"]).status.success() && lookups(r#"cache="row",outcome="hit""#) > 0.0
     });
     assert!(lookups(r#"cache="block",outcome="miss""#) > 0.0);
     assert!(page(node, "metrics").1.contains(&of_store("engine_compaction_backlog_bytes")));
 
     let store = cluster.ctl_json(&["store"]).remove(0);
-    assert_eq!([&store["version"], &store["ferrite_version"]], ["8.5.0", server::VERSION]);
+    assert_eq!(store["version"], server::VERSION);
     assert!(String::from_utf8_lossy(&cluster.ctl(&["store"]).stdout).contains(server::VERSION));
 }
 
@@ -122,6 +122,7 @@ fn crash_loop_and_impossible_placement_are_reported() {
     );
 
     let rule = [
+        "placement",
         "rule",
         "set",
         "geo/far",

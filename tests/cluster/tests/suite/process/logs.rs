@@ -48,7 +48,7 @@ async fn changes_are_logged_with_their_caller_also_when_forwarded() {
     };
 
     must("the rule is set", || {
-        succeeds("rule set billing/one --count 5 --start private")
+        succeeds("placement rule set billing/one --count 5 --start private")
     });
     must_log(
         0,
@@ -162,12 +162,10 @@ fn a_node_serves_and_stops_while_nobody_reads_its_log() {
     std::fs::write(&config, format!("log.file = {path:?}")).unwrap();
     let mut cluster = Cluster::one(&["--config", config.to_str().unwrap()]);
     stall(&pipe);
-    for command in [
-        ["region", "--split-at", "m"],
-        ["scheduler", "balance", "off"],
-        ["put", "z", "1"],
-    ] {
-        must("a command succeeds", || cluster.ctl(&command).status.success().then_some(()));
+    for command in ["region --split-at m", "placement scheduler balance off", "put z 1"] {
+        must("a command succeeds", || {
+            cluster.new_ctl().line(command).output().status.success().then_some(())
+        });
     }
     let mut log = String::new();
     must("the lines that have waited are written", || {

@@ -128,7 +128,7 @@ fn a_key_rotation_and_the_removal_of_a_keyspace_survive_cuts() {
         }
     });
     let operation = |cluster: &mut Cluster, progress: &Progress| {
-        cluster.must_run("encryption rotate");
+        cluster.must_run("security encryption rotate");
         cluster.must_run("keyspace remove shop --yes --erase-now");
         progress.raise(1);
         let record = cluster.nodes[0].data_dir().join("store/erased-keyspaces");
@@ -136,8 +136,8 @@ fn a_key_rotation_and_the_removal_of_a_keyspace_survive_cuts() {
         cluster
             .wait_until("the keyspace is erased from the Raft log", is_erased)
             .unwrap();
-        cluster.must_run("compact");
-        let is_retired = || !cluster.must_run("encryption").contains(" old ");
+        cluster.must_run("data compact");
+        let is_retired = || !cluster.must_run("security encryption").contains(" old ");
         cluster.wait_until("the old keys are retired", is_retired).unwrap();
     };
     check_cuts(dir.path(), &mut cluster, operation, |cluster, progress| {
@@ -195,7 +195,7 @@ fn a_new_store_and_its_raft_snapshots_survive_cuts() {
 #[test]
 fn issuing_certificates_survives_cuts() {
     let issue = |dir: &Path| {
-        let output = super::run(&["ctl", "certificates", "--dir", dir.to_str().unwrap(), "node"]);
+        let output = super::run(&["ctl", "security", "certificates", "--dir", dir.to_str().unwrap(), "node"]);
         assert!(output.status.success(), "{output:?}");
     };
     let dir = tempfile::tempdir().unwrap();

@@ -112,12 +112,12 @@ async fn names_apply_to_open_connections_and_invalid_files_change_nothing() {
 async fn a_metrics_certificate_reads_only_metrics() {
     let mut node = Secured::start("metrics-allowed-cn = ['prometheus']");
     assert!(node.ctl("app", "put k v").status.success());
-    for line in ["get k", "del k", "scheduler balance off"] {
+    for line in ["get k", "del k", "placement scheduler balance off"] {
         let output = node.ctl("prometheus", line);
         assert!(stderr(&output).contains("metrics-allowed-cn"), "{output:?}");
         assert!(!stderr(&output).contains("no placement driver responded"), "{output:?}");
     }
-    assert!(node.ctl("ops", "scheduler balance off").status.success());
+    assert!(node.ctl("ops", "placement scheduler balance off").status.success());
     crate::process::must("the change is logged with its certificate", || {
         node.server.has_logged("");
         let mut callers = node.server.seen.iter().filter_map(|event| event["fields"]["caller"].as_str());

@@ -36,7 +36,7 @@ async fn loaded_cluster() -> (Cluster, RawClient) {
     let client = RawClient::connect(&cluster.endpoints(), options).await.expect("connect");
     client.batch_put(pairs()).await.expect("batch put");
     must_be_equal(&cluster);
-    assert!(cluster.ctl(&["compact"]).status.success());
+    assert!(cluster.ctl(&["data", "compact"]).status.success());
     (cluster, client)
 }
 

@@ -179,7 +179,7 @@ fn a_failed_txn_script_leaves_no_locks() {
         "begin pessimistic\nput b 1\nnonsense\n",
     ] {
         assert!(!txn_script(&mut server, script));
-        let (is_listed, locks) = ctl(&mut server, &["locks", "--json"]);
+        let (is_listed, locks) = ctl(&mut server, &["debug", "locks", "--json"]);
         assert!(is_listed && !locks.contains("primary"), "{script}: {locks}");
     }
 }
@@ -227,10 +227,10 @@ fn almost_full_disk_rejects_puts_but_accepts_deletes() {
     let mut server = start(2 * free, &data);
     server.logged("disk is almost full: rejecting writes that add data", "free");
     // Wait until the server is serving, so that startup does not consume the put's short timeout.
-    assert_eq!(ctl(&mut server, &["get", "b"]), (true, "1\n".into()));
+    assert_eq!(ctl(&mut server, &["get", "b"]), (true, "1".into()));
     let (done, reported) = ctl_within(&mut server, "4s", &["put", "a", "2"]);
     assert!(!done && reported.contains("disk is full"), "{reported}");
-    assert_eq!(ctl(&mut server, &["get", "a"]), (true, "1\n".into()));
+    assert_eq!(ctl(&mut server, &["get", "a"]), (true, "1".into()));
     assert_eq!(ctl(&mut server, &["del", "b"]), (true, String::new()));
     server.signal(Signal::TERM);
     server.wait();

@@ -12,7 +12,7 @@ fn commands_fail_instead_of_waiting_forever() {
     cluster.nodes[1].pause();
 
     let dir = tempfile::tempdir().expect("a temporary directory");
-    let running = ["compact", "locks", "mvcc key"].map(|line| {
+    let running = ["data compact", "debug locks", "debug mvcc key"].map(|line| {
         let mut command = cluster.new_ctl().line(line).into_command();
         (line, Process::start(line, &mut command, dir.path()).expect("ctl starts"))
     });

@@ -25,7 +25,7 @@ fn bundle_has_no_user_data_and_tolerates_nodes_that_are_down() {
     let parts = [Part::Both, Part::Store, Part::Store];
     let mut cluster = Cluster::start(&parts, &["--config", config.to_str().unwrap()]);
     cluster.must_be_replicated();
-    for line in ["put @ @", "get @", "rule set a/b --count 5 --start @"] {
+    for line in ["put @ @", "get @", "placement rule set a/b --count 5 --start @"] {
         let output = cluster.ctl(&line.replace('@', MARKER).split(' ').collect::<Vec<_>>());
         assert!(output.status.success(), "{output:?}");
     }
@@ -37,7 +37,7 @@ fn bundle_has_no_user_data_and_tolerates_nodes_that_are_down() {
     });
     let collect = |cluster: &Cluster, name: &str, flags: &[&str]| {
         let bundle = dir.path().join(name);
-        let output = cluster.ctl(&[&["support-bundle", "--to", bundle.to_str().unwrap()], flags].concat());
+        let output = cluster.ctl(&[&["debug", "support-bundle", "--to", bundle.to_str().unwrap()], flags].concat());
         assert_eq!(output.status.code(), Some(1), "{output:?}");
         let (files, content) = (tar("-tzf", &bundle), tar("-xzOf", &bundle));
         for marker in [MARKER.to_owned(), hex::encode(&MARKER[..8])] {
@@ -79,7 +79,7 @@ fn bundle_has_no_user_data_and_tolerates_nodes_that_are_down() {
 
     for name in ["no-pd.tar.gz", "nothing.tar.gz"] {
         let before = dir.path().read_dir().unwrap().count();
-        let output = cluster.ctl(&["support-bundle", "--to", dir.path().join(name).to_str().unwrap()]);
+        let output = cluster.ctl(&["debug", "support-bundle", "--to", dir.path().join(name).to_str().unwrap()]);
         assert_eq!(output.status.code(), Some(2), "{output:?}");
         assert_eq!(dir.path().read_dir().unwrap().count(), before);
     }

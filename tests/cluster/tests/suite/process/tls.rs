@@ -140,7 +140,7 @@ fn tls_playground_creates_its_own_ca() {
     let ctl = |args: &[&str]| run(&[&["ctl", "--pd-addr", &pd], args].concat());
     let put = ctl(&[&["put", "greeting", "hello"], &flags[..]].concat());
     assert!(put.status.success(), "{}", stderr(&put));
-    assert_eq!(ctl(&[&["get", "greeting"], &flags[..]].concat()).stdout, b"hello\n");
+    assert_eq!(ctl(&[&["get", "greeting"], &flags[..]].concat()).stdout, b"hello");
     must("each store has a replica", || {
         let region = ctl(&[&["region", "--json"], &flags[..]].concat()).stdout;
         let region: serde_json::Value = serde_json::from_slice(&region).ok()?;
@@ -160,7 +160,7 @@ fn tls_playground_creates_its_own_ca() {
 fn ctl_makes_certificates_for_a_cluster() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let files = dir.path().join("certificates").display().to_string();
-    let make = |names: &[&str]| run(&[&["ctl", "certificates", "--json", "--dir", &files], names].concat());
+    let make = |names: &[&str]| run(&[&["ctl", "security", "certificates", "--json", "--dir", &files], names].concat());
     let flags = |name: &str| {
         let path = |file: String| format!("{files}/{file}");
         let (ca, cert, key) = (
@@ -187,7 +187,7 @@ fn ctl_makes_certificates_for_a_cluster() {
     server.logged("store started", "address");
     let ctl = |name: &str, line: &str| test_cluster::Ctl::at(&pd).timeout("30s").args(flags(name)).line(line);
     ctl("app", "put greeting hello").must_exit(2);
-    ctl("db-1", "grant app write --prefix greeting").must_succeed();
+    ctl("db-1", "grants add app write --prefix greeting").must_succeed();
     ctl("app", "put greeting hello").must_succeed();
     server.logged("the TLS certificate expires soon: renew it", "days");
 

@@ -17,7 +17,7 @@ cases! {
 fn flushed_site() -> Site {
     let site = Site::start("");
     site.must_have_equal_replicas();
-    site.ctl(&["compact"]);
+    site.ctl(&["data", "compact"]);
     site
 }
 
@@ -67,7 +67,7 @@ fn corrupt_replicas_everywhere() -> Outcome {
     site.ctl(&["restore", "--from", &backup, "--yes"]);
     site.must_be_healthy();
     // No corrupt block may remain for a compaction or the next scrub to find.
-    site.ctl(&["compact"]);
+    site.ctl(&["data", "compact"]);
     (0..3).for_each(|node| site.restart(node, &[]));
     site.finish()
 }
@@ -77,7 +77,7 @@ fn corrupt_metadata() -> Outcome {
     let store = site.cluster.nodes[2].store_id();
     corrupt(&site, 2, "local");
     site.write();
-    let _finds_it = site.cluster.ctl(&["compact"]);
+    let _finds_it = site.cluster.ctl(&["data", "compact"]);
     site.must_report(CorruptMetadata, "Replace the store");
     site.replace_disk(2, store);
     site.finish()

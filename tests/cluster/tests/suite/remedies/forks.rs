@@ -80,7 +80,7 @@ fn fork(site: &mut Site, rolled_back: &[usize]) -> String {
     rolled_back.iter().for_each(|&node| roll_back(&mut site.cluster.nodes[node]));
     site.cluster.nodes[1..].iter_mut().for_each(Node::start);
     site.until("the key is missing", |site| {
-        (site.cluster.ctl(&["get", &key]).status.code() == Some(1)).then_some(())
+        (site.cluster.ctl(&["get", "--raw", &key]).status.code() == Some(1)).then_some(())
     });
     key
 }
@@ -173,11 +173,11 @@ fn regions_forked_with_writes_on_both_sides() -> Outcome {
     );
     assert!(printed(&refused).contains(&format!("`ferrite ctl data export --from-store {intact}`")));
     let [raw, txn] = ["raw.csv", "txn.csv"].map(|name| site.dir().join(name).display().to_string());
-    site.ctl(&["export", "--from-store", &intact, &raw]);
-    site.ctl(&["export", "--from-store", &intact, "--txn", &txn]);
+    site.ctl(&["data", "export", "--from-store", &intact, "--raw", &raw]);
+    site.ctl(&["data", "export", "--from-store", &intact, "--txn", &txn]);
     site.follow(&reason, "unsafe-recover", &["--keep-stores", &kept, "--yes"]);
-    site.ctl(&["import", &raw]);
-    site.ctl(&["import", "--txn", &txn]);
+    site.ctl(&["data", "import", "--raw", &raw]);
+    site.ctl(&["data", "import", "--txn", &txn]);
     site.finish()
 }
 

@@ -83,7 +83,7 @@ fn disk_full_and_a_range_is_deleted() -> Outcome {
     };
     bulk.fill(0..3, 0);
     bulk.site
-        .retry(&["--keyspace", "bulk", "del-range", "--prefix", "drop", "--yes"]);
+        .retry(&["--keyspace", "bulk", "del", "--raw", "--prefix", "drop", "--yes"]);
     bulk.finish()
 }
 
@@ -143,9 +143,9 @@ fn disk_full_on_a_store_that_has_missed_writes() -> Outcome {
         return Outcome::Skipped;
     };
     bulk.fill(2..3, 0);
-    bulk.site.retry(&["--keyspace", "bulk", "put", "drop-missed", "1"]);
+    bulk.site.retry(&["--keyspace", "bulk", "put", "--raw", "drop-missed", "1"]);
     bulk.site
-        .retry(&["--keyspace", "bulk", "del-range", "--prefix", "drop", "--yes"]);
+        .retry(&["--keyspace", "bulk", "del", "--raw", "--prefix", "drop", "--yes"]);
     bulk.finish()
 }
 

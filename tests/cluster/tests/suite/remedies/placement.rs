@@ -18,6 +18,7 @@ cases! {
 fn rule_unsatisfiable() -> Outcome {
     let mut site = Site::start("");
     site.ctl(&[
+        "placement",
         "rule",
         "set",
         "geo/far",
@@ -63,7 +64,7 @@ fn single_replica() -> Outcome {
     site.write();
     let reason = site.must_report(SingleReplica, "raise the count to 3");
     assert!(site.follow(&reason, "placement rule list", &[]).contains("pd/default"));
-    site.ctl(&["rule", "set", "pd/default", "--count", "3"]);
+    site.ctl(&["placement", "rule", "set", "pd/default", "--count", "3"]);
     site.cluster.must_be_replicated();
     site.finish()
 }

@@ -1,6 +1,6 @@
 //! The remedies for an interrupted switchover, and for the fenced keys that it leaves.
 
-use client::{AbortKind, ClientOptions, RawClient};
+use client::{ClientOptions, ErrorCode, RawClient};
 use dashboard::Condition::{self, *};
 use test_cluster::Cluster;
 use testkit::Process;
@@ -42,7 +42,7 @@ fn switch_over_and_back(selections: &[&[&str]], fenced: Condition, advice: &str)
         .unwrap();
     let is_fenced = || {
         let written = runtime.block_on(client.put("remedy/probe", "1"));
-        written.is_err_and(|error| error.abort_kind() == Some(AbortKind::Fenced))
+        written.is_err_and(|error| error.last_code() == Some(ErrorCode::Fenced))
     };
     let switch_over = ["standby", "switch-over", "--from", &here, "--yes"];
     let mut command = background(&site, "switch-over", &other, &switch_over);

@@ -14,7 +14,7 @@ const TIMEOUT: Duration = Duration::from_secs(150);
 /// Most polls start a process, and the status changes only once per second.
 const POLL_PAUSE_MS: u64 = 400;
 /// The flags that select raw and transactional keys.
-const KINDS: [&[&str]; 2] = [&[], &["--txn"]];
+const KINDS: [&[&str]; 2] = [&["--raw"], &["--txn"]];
 
 /// Nodes that each run a PD member and a store, as in the deployment guide, with short timers.
 pub struct Site {

@@ -180,7 +180,7 @@ fn replace(site: &mut Site, disks: &SyncDelays, node: usize) {
     site.cluster.nodes[node].wipe();
     repair(disks);
     site.cluster.nodes[node].start();
-    site.retry(&["rule", "check", "--strict"]);
+    site.retry(&["placement", "rule", "check", "--strict"]);
 }
 
 /// Returns a node that leads a region.
@@ -199,7 +199,7 @@ fn must_lose_leaders(site: &mut Site, node: usize) {
 
 /// Writes `value` to a raw and a transactional key, and reads it back.
 fn must_serve_slowly(site: &Site, value: &str) {
-    for flags in [&["--timeout", "60s"][..], &["--timeout", "60s", "--txn"]] {
+    for flags in [&["--timeout", "60s", "--raw"][..], &["--timeout", "60s", "--txn"]] {
         site.retry(&[&["put", "slow", value], flags].concat());
         assert!(site.retry(&[&["get", "slow"], flags].concat()).contains(value));
     }

@@ -95,7 +95,7 @@ fn keyspace_full() -> Outcome {
 
     site.retry(&["keyspace", "quota", "shop", "--space", "1MiB"]);
     let reason = site.must_report(KeyspaceFull, "delete data");
-    site.retry(&["--keyspace", "shop", "del-range", "--txn", "--prefix", "order/", "--yes"]);
+    site.retry(&["--keyspace", "shop", "del", "--txn", "--prefix", "order/", "--yes"]);
     site.follow(&reason, "gc advance", &["--keyspace", "shop", "--keep", "0s", "--yes"]);
     site.must_be_healthy();
     site.retry(&put);
@@ -153,13 +153,13 @@ fn clock_skew() -> Outcome {
     site.boot();
     site.retry(&["member", "transfer-leader", "pd-3"]);
     for node in &site.cluster.nodes[..2] {
-        site.retry(&["scheduler", "evict-leaders", &node.store_id().to_string()]);
+        site.retry(&["placement", "scheduler", "evict-leaders", &node.store_id().to_string()]);
     }
     site.until("the last store leads all regions", |site| {
         (site.cluster.nodes[2].leaders() == site.cluster.nodes[2].regions()).then_some(())
     });
     for (key, ttl) in [("lasting", "30m"), ("short", "1s")] {
-        site.retry(&["--keyspace", "0", "put", key, "value", "--ttl", ttl]);
+        site.retry(&["--keyspace", "0", "put", "--raw", key, "value", "--ttl", ttl]);
     }
     let flag = site.dir().join(site.cluster.nodes[2].pid().as_raw_nonzero().to_string());
     std::fs::write(&flag, "").unwrap();
@@ -167,10 +167,10 @@ fn clock_skew() -> Outcome {
     site.until("the store removes an expired value", |site| {
         (site.cluster.nodes[2].metric("ferrite_server_expired_removed_total") > 0.0).then_some(())
     });
-    assert_eq!(site.ctl(&["--keyspace", "0", "get", "lasting"]).trim(), "value");
+    assert_eq!(site.ctl(&["--keyspace", "0", "get", "--raw", "lasting"]).trim(), "value");
     std::fs::remove_file(&flag).unwrap();
     site.must_be_healthy();
-    assert_eq!(site.ctl(&["--keyspace", "0", "get", "lasting"]).trim(), "value");
+    assert_eq!(site.ctl(&["--keyspace", "0", "get", "--raw", "lasting"]).trim(), "value");
     site.finish()
 }
 

@@ -42,7 +42,7 @@ impl Balanced {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
         tokio::spawn(balance(listener, entries));
-        must_ctl(&address, "scheduler remove balance-leader");
+        must_ctl(&address, "placement scheduler remove balance-leader");
         must_ctl(&address, "region --txn --split-at g --split-at p");
         Balanced { cluster, address }
     }
@@ -138,7 +138,7 @@ async fn ingest_and_subscribe(address: &str, client: &TxnClient) {
 async fn apply_batches(client: &TxnClient) {
     for key in KEYS.map(|key| format!("{key}/count")) {
         let add = Mutation::add(key.clone(), 2).with_ttl(Duration::from_secs(3600));
-        let Applied::Committed { commit_ts, counters } = client.apply(Vec::new(), vec![add]).await.unwrap() else {
+        let Applied::Committed { commit_ts, counters } = client.try_apply(Vec::new(), vec![add]).await.unwrap() else {
             panic!("the batch has no check");
         };
         let entry = client.get_entry(key).await.unwrap().unwrap();
@@ -168,7 +168,7 @@ async fn one_address_serves_every_client_and_outlives_its_node() {
             .all(|node| stores.contains(&node.addr.to_string()))
     );
     assert_eq!(must_ctl(&address, "member --json").lines().count(), 3);
-    for line in ["upgrade", "feed list", "compact", "safe-to-stop pd-2 --wait 30s"] {
+    for line in ["upgrade", "feed list", "data", "compact", "safe-to-stop pd-2 --wait 30s"] {
         must_ctl(&address, line);
     }
 

@@ -131,7 +131,7 @@ async fn put_from(setup: &Setup, client: &TxnClient, key: &'static str, txn_sour
 
 fn after(ts: Ts) -> WatchOptions {
     WatchOptions {
-        after: Some(ts),
+        after: Some(ts.into()),
         progress_interval: Duration::ZERO,
         ..WatchOptions::default()
     }
@@ -251,7 +251,7 @@ async fn the_resolved_ts_passes_long_and_abandoned_transactions_and_lets_regions
     assert_eq!(locked.read_until(0, start).await.expect("rows").len(), 1);
     assert_eq!(locked.read_until(0, now().await).await.expect("rows"), []);
     assert_eq!(
-        setup.cluster.ctl_json(&["locks"]).len(),
+        setup.cluster.ctl_json(&["debug", "locks"]).len(),
         2,
         "only the live transaction keeps its locks"
     );
@@ -335,8 +335,8 @@ async fn a_flashback_arrives_as_one_transaction() {
         .must_ctl(&["flashback", "--to-time", &target.to_string(), "--yes"]);
     let end = client.timestamp().await.expect("a timestamp");
     let mut batches = Vec::new();
-    while watch.checkpoint() < end {
-        let next = Ts(watch.checkpoint().0 + 1);
+    while watch.checkpoint().ts < end {
+        let next = Ts(watch.checkpoint().ts.0 + 1);
         batches.push(changes_until(&mut watch, next).await.expect("changes"));
     }
     batches.retain(|changes| !changes.is_empty());
@@ -359,7 +359,9 @@ async fn raw_history_follows_its_range(api: Api) {
     let history = async |from: Ts| changes_until(&mut client.watch("a".."c", after(from)).await?, now().await).await;
     let too_early = now().await;
     assert!(matches!(history(too_early).await, Err(WatchError::FeedDisabled)));
-    setup.cluster.must_ctl(&[keyspace, &["feed", "enable", "a", "d"]].concat());
+    setup
+        .cluster
+        .must_ctl(&[keyspace, &["feed", "enable", "--start", "a", "--end", "d"]].concat());
     let ranges = setup.cluster.ctl_json(&[keyspace, &["feed", "ranges"]].concat());
     assert!(
         ranges.len() == 1 && ranges[0]["start"] == "a" && ranges[0]["end"] == "d",
@@ -386,17 +388,21 @@ async fn raw_history_follows_its_range(api: Api) {
     let node = setup.cluster.add_store();
     node.must_be_ready();
     let new_store = node.store_id();
-    setup.cluster.must_ctl(&["scheduler", "remove", "balance-leader"]);
-    setup.cluster.must_ctl(&["scheduler", "remove", "balance-region"]);
+    setup
+        .cluster
+        .must_ctl(&["placement", "scheduler", "remove", "balance-leader"]);
+    setup
+        .cluster
+        .must_ctl(&["placement", "scheduler", "remove", "balance-region"]);
     for key in ["a", "b"] {
         wait_until("the new store leads the region", async || {
             let found = client.pd().region(client.border(key)).await.expect("a region");
             let region = found.region.expect("a region");
             let operator = if region.peers.iter().any(|peer| peer.store_id == new_store) {
-                format!("operator add transfer-leader {} {new_store}", region.id)
+                format!("placement operator add transfer-leader {} {new_store}", region.id)
             } else {
                 format!(
-                    "operator add transfer-peer {} {} {new_store}",
+                    "placement operator add transfer-peer {} {} {new_store}",
                     region.id, region.peers[0].store_id
                 )
             };

@@ -226,7 +226,7 @@ async fn pessimistic_locks_survive_a_leader_transfer() {
     let mut holder = client.begin(TxnOptions::pessimistic());
     holder.put("a", "1").await.expect("lock");
     setup.must_lead(leaders[1], 0).await;
-    let locks = ctl_json(&setup, &["locks"]);
+    let locks = ctl_json(&setup, &["debug", "locks"]);
     assert_eq!(locks.iter().map(|lock| &lock["key"]).collect::<Vec<_>>(), ["a"]);
     holder.commit().await.expect("commit");
 }
@@ -333,14 +333,17 @@ async fn ctl_mvcc_and_locks() {
         holder.get_for_update(key).await.expect("lock");
     }
     let of = |rows: &[serde_json::Value], field: &str| rows.iter().map(|row| row[field].clone()).collect::<Vec<_>>();
-    let rows = ctl_json(&setup, &["mvcc", "a"]);
+    let rows = ctl_json(&setup, &["debug", "mvcc", "a"]);
     assert_eq!(of(&rows, "family"), ["lock", "write", "write", "default"], "{rows:?}");
     let held_since = holder.start_ts().await.expect("has begun").0;
     assert_eq!(rows[0]["start_ts"], held_since);
     assert_eq!(of(&rows[1..3], "commit_ts"), [second.0, first.0]);
     assert_eq!((&rows[2]["value"], &rows[3]["value"]), (&"1".into(), &long.as_str().into()));
     // The human-readable output has a header and one line per row.
-    for (args, head, lines) in [(&["mvcc", "a"][..], "commit_ts", 4), (&["locks"], "primary", 2)] {
+    for (args, head, lines) in [
+        (&["debug", "mvcc", "a"][..], "commit_ts", 4),
+        (&["debug", "locks"], "primary", 2),
+    ] {
         let reported = String::from_utf8(setup.cluster.ctl(args).stdout).expect("text");
         let reported: Vec<_> = reported.lines().map(str::to_lowercase).collect();
         assert!(
@@ -362,7 +365,7 @@ async fn ctl_mvcc_and_locks() {
     };
     let mut rows = Vec::new();
     wait_until("the wait is reported", async || {
-        rows = ctl_json(&setup, &["locks"]);
+        rows = ctl_json(&setup, &["debug", "locks"]);
         rows.iter().any(|row| row.get("waiter").is_some())
     })
     .await;
@@ -376,13 +379,13 @@ async fn ctl_mvcc_and_locks() {
     assert_eq!((&wait["holder"], &wait["key"]), (&held_since.into(), &"z".into()));
     holder.rollback().await.expect("roll back");
     assert_eq!(wait["waiter"], waiter.await.expect("the waiter gets its turn").0);
-    assert_eq!(ctl_json(&setup, &["locks"]), Vec::<serde_json::Value>::new());
+    assert_eq!(ctl_json(&setup, &["debug", "locks"]), Vec::<serde_json::Value>::new());
 
     let node = setup.node_of(stores[1]);
     setup.cluster.nodes[node].kill();
     let mut holder = client.begin(TxnOptions::pessimistic());
     holder.get_for_update("a").await.expect("lock");
-    let output = setup.cluster.ctl(&["locks", "--json"]);
+    let output = setup.cluster.ctl(&["debug", "locks", "--json"]);
     let warned = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "{warned}");
     assert!(warned.contains(&format!("store {} is not known", stores[1])), "{warned}");
@@ -413,11 +416,11 @@ async fn keyspaces_keep_transactions_apart() {
         holders.push(holder);
     }
     for (keyspace, holder) in ["0", "shop"].into_iter().zip(&holders) {
-        let locks = ctl_json(&setup, &["locks", "--limit", "1", "--keyspace", keyspace]);
+        let locks = ctl_json(&setup, &["debug", "locks", "--limit", "1", "--keyspace", keyspace]);
         let start_ts = holder.start_ts().await.expect("has begun").0;
         assert!(matches!(&locks[..], [only] if only["start_ts"] == start_ts), "{locks:?}");
     }
-    let versions = ctl_json(&setup, &["mvcc", "z", "--keyspace", "shop"]);
+    let versions = ctl_json(&setup, &["debug", "mvcc", "z", "--keyspace", "shop"]);
     assert_eq!(versions.last().expect("has one")["value"], "shop");
 }
 

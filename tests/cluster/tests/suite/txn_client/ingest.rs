@@ -2,7 +2,7 @@
 
 use base::{MonoTime, Ts};
 use bytes::Bytes;
-use client::{AbortKind, ClientOptions, RawClient, TxnClient, TxnOptions};
+use client::{ClientOptions, ErrorCode, RawClient, TxnClient, TxnOptions};
 use futures::TryStreamExt;
 use proto::errorpb;
 use proto::import_sstpb::import_sst_client::ImportSstClient;
@@ -150,7 +150,7 @@ async fn ingested_versions_are_durable_conflict_and_show_as_duplicates() {
         .get("a0001")
         .await
         .expect_err("it was absent at that time");
-    assert_eq!(changed.abort_kind(), Some(AbortKind::BrokenHistory), "{changed}");
+    assert_eq!(changed.last_code(), Some(ErrorCode::BrokenHistory), "{changed}");
     let current = client.snapshot(now(&client).await);
     assert_eq!(current.get("a0001").await.expect("get"), None);
     for pair in pairs.into_iter().step_by(110) {

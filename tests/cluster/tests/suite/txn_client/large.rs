@@ -137,7 +137,7 @@ async fn a_large_transaction_locks_its_primary_first_and_for_longer() {
     assert_eq!(at_leader!(setup, "b/large/000001", kv_prewrite, of_another).errors, []);
     let committed = tokio::spawn(txn.commit());
     let prewritten = || {
-        let locks = setup.cluster.ctl_json(&["locks"]).into_iter();
+        let locks = setup.cluster.ctl_json(&["debug", "locks"]).into_iter();
         locks.filter(|lock| lock["type"] == "put").collect::<Vec<_>>()
     };
 

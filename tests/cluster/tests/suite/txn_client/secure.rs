@@ -171,7 +171,7 @@ async fn an_application_certificate_cannot_act_as_a_store_or_an_operator() {
     issue_certificate(&operator, &[&secure.issuer], &secure.issuer, "ops");
     let ctl = |files: &Files, args: &[&str]| secure.cluster.new_ctl_bare().args(flags(files)).args(args).output();
     assert!(ctl(&secure.client, &["put", "k", "v"]).status.success());
-    let schedule = ["scheduler", "location-labels", "zone"];
+    let schedule = ["placement", "scheduler", "location-labels", "zone"];
     let denied = String::from_utf8(ctl(&secure.client, &schedule).stderr).unwrap();
     assert!(denied.contains("security.admin-allowed-cn"), "{denied}");
     assert!(ctl(&operator, &schedule).status.success());
@@ -188,7 +188,7 @@ async fn an_application_certificate_cannot_act_as_a_store_or_an_operator() {
         );
     }
     assert!(restore(&operator).status.success());
-    assert_eq!(ctl(&secure.client, &["get", "k"]).stdout, b"v\n");
+    assert_eq!(ctl(&secure.client, &["get", "k"]).stdout, b"v");
 
     let store = &secure.cluster.nodes[1];
     let address = store.report()["stores"][0]["address"].as_str().unwrap().to_owned();
@@ -245,11 +245,11 @@ fn ctl_works(secure: &Secure) {
     );
     assert_eq!(bare.status.code(), Some(2));
     let ctl = |args: &[&str]| secure.cluster.new_ctl_bare().args(&flags).args(args).must_succeed();
-    assert_eq!(ctl(&["get", "raw"]), "1\n");
+    assert_eq!(ctl(&["get", "--raw", "raw"]), "1");
     // These commands bypass the client library, and call the stores and PD's own service directly.
-    assert!(ctl(&["mvcc", "a", "--json"]).contains("commit_ts"));
+    assert!(ctl(&["debug", "mvcc", "a", "--json"]).contains("commit_ts"));
     assert!(ctl(&["member"]).contains("https://"));
-    ctl(&["operator"]);
+    ctl(&["placement", "operator"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]

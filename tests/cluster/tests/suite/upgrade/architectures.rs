@@ -48,7 +48,14 @@ fn must_lead_all(cluster: &Cluster, node: usize) {
     let (node, store) = (&cluster.nodes[node], cluster.nodes[node].store_id().to_string());
     wait_until("one store leads all regions", || {
         for region in cluster.ctl_json(&["region"]) {
-            let _may_be_under_way = cluster.ctl(&["operator", "add", "transfer-leader", &region["id"].to_string(), &store]);
+            let _may_be_under_way = cluster.ctl(&[
+                "placement",
+                "operator",
+                "add",
+                "transfer-leader",
+                &region["id"].to_string(),
+                &store,
+            ]);
         }
         node.leaders() == node.regions()
     });

@@ -41,12 +41,17 @@ async fn use_features(cluster: &Cluster) {
     // The first batch is in one region, and the second in two.
     for counter in ["counter", "visits"] {
         let batch = vec![Mutation::put("b", "1").with_ttl(hour), Mutation::add(counter, 1)];
-        assert!(matches!(txn.apply(vec![], batch).await.unwrap(), Applied::Committed { .. }));
+        assert!(matches!(
+            txn.try_apply(vec![], batch).await.unwrap(),
+            Applied::Committed { .. }
+        ));
     }
     let kept = vec![Mutation::put("b", "2").keep_ttl()];
-    let applied = txn.apply(vec![client::Check::at_least("counter", 1)], kept).await;
+    let applied = txn.try_apply(vec![client::Check::at_least("counter", 1)], kept).await;
     assert!(matches!(applied, Ok(Applied::Committed { .. })), "{applied:?}");
-    let exact = txn.apply(vec![], vec![Mutation::put("b", "3").with_ttl_ms(1)]).await;
+    let exact = txn
+        .try_apply(vec![], vec![Mutation::put("b", "3").with_ttl(Duration::from_millis(1))])
+        .await;
     assert!(matches!(exact, Ok(Applied::Committed { .. })), "{exact:?}");
     let serializable = txn.with_isolation(client::Isolation::Serializable);
     serializable.run(async |txn| txn.put("b", "3").await).await.unwrap();
@@ -60,7 +65,7 @@ async fn use_features(cluster: &Cluster) {
     txn.settled().await;
 
     let backups = tempfile::tempdir().unwrap();
-    run(&["scan", "--limit", "5"]);
+    run(&["scan", "--raw", "--limit", "5"]);
     run(&["scan", "--txn", "--limit", "5"]);
     run(&["flashback", "--prefix", "session", "--to-time", &before, "--yes"]);
     run(&["backup", "create", "--to", backups.path().join("full").to_str().unwrap()]);
@@ -82,7 +87,7 @@ async fn use_features(cluster: &Cluster) {
     let revocations = [proto::ferrite_tenant::Revocation::of_name("app", 1)];
     let revoked = ::recovery::access::copy(&::recovery::Connections::new(txn.pd()), &revocations).await;
     revoked.unwrap();
-    run(&["compact"]);
+    run(&["data", "compact"]);
     run(&["member", "transfer-leader", "pd-2"]);
 }
 

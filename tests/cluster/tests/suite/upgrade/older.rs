@@ -36,10 +36,15 @@ fn records(round: usize) -> [[String; 3]; 2] {
     ["a", "z"].map(|prefix| [prefix, "raw", &"txn".repeat(100)].map(|text| format!("{text}{round}")))
 }
 
+/// Earlier releases use raw keys by default.
+fn raw_flag(binary: &str) -> &'static [&'static str] {
+    if binary == ferrite() { &["--raw"] } else { &[] }
+}
+
 fn write(binary: &str, cluster: &Cluster, round: usize) {
     let mut script = "begin\n".to_owned();
     for [key, raw, txn] in records(round) {
-        ctl(binary, cluster, &["put", &key, &raw], "");
+        ctl(binary, cluster, &[&["put", &key, &raw], raw_flag(binary)].concat(), "");
         script += &format!("put {key} {txn}\n");
     }
     ctl(binary, cluster, &["txn"], &(script + "commit\n"));
@@ -49,7 +54,10 @@ fn write(binary: &str, cluster: &Cluster, round: usize) {
 fn must_work(binary: &str, cluster: &Cluster) {
     write(binary, cluster, 1);
     for [key, raw, txn] in (0..2).flat_map(records) {
-        assert_eq!(ctl(binary, cluster, &["get", &key], "").trim(), raw);
+        assert_eq!(
+            ctl(binary, cluster, &[&["get", &key], raw_flag(binary)].concat(), "").trim(),
+            raw
+        );
         assert!(ctl(binary, cluster, &["txn"], &format!("begin\nget {key}\nrollback\n")).contains(&txn));
     }
     ctl(binary, cluster, &["region", "--compare"], "");

@@ -90,7 +90,7 @@ async fn every_node_goes_there_and_back_until_the_upgrade_is_finished() {
     // The old release must also read the directory and the region that this version has created.
     cluster.add_store().must_be_ready();
     ctl(ferrite(), &cluster, &["region", "--txn", "--split-at", "a5"], "");
-    ctl(ferrite(), &cluster, &["compact"], "");
+    ctl(ferrite(), &cluster, &["data", "compact"], "");
     for node in (0..cluster.nodes.len()).rev() {
         replace(&mut cluster, &mut load, node, &old).await;
         must_wait_for_release(&cluster);
@@ -103,7 +103,7 @@ async fn every_node_goes_there_and_back_until_the_upgrade_is_finished() {
     }
     assert_eq!(level(&cluster), old_level());
     must_finish_upgrade(&cluster);
-    ctl(ferrite(), &cluster, &["compact"], "");
+    ctl(ferrite(), &cluster, &["data", "compact"], "");
     for node in [0, 1, 3] {
         stop_safely(&mut cluster, node);
         must_have_no_way_back(&mut cluster.nodes[node]);
@@ -122,7 +122,7 @@ async fn the_release_opens_the_directory_of_a_killed_node_until_the_upgrade_is_f
             for round in turn * ROUNDS..(turn + 1) * ROUNDS {
                 load::write(&raw, &txn, round).await;
             }
-            ctl(ferrite(), &cluster, &["compact"], "");
+            ctl(ferrite(), &cluster, &["data", "compact"], "");
             load::write(&raw, &txn, turn * ROUNDS).await;
             cluster.nodes[0].kill();
             must_have_old_formats(&cluster.nodes[0]);
@@ -169,7 +169,7 @@ async fn compressed_json_goes_there_and_back() {
         }
         let (raw, txn) = connect(&cluster).await;
         for batch in [2 * turn, 2 * turn + 1] {
-            ctl(ferrite(), &cluster, &["compact"], "");
+            ctl(ferrite(), &cluster, &["data", "compact"], "");
             raw.batch_put(documents(batch)).await.unwrap();
             let changes = documents(batch).into_iter().map(|(key, value)| (key, Some(value)));
             txn.write(changes.collect(), Default::default()).await.unwrap();

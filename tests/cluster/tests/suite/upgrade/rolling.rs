@@ -35,7 +35,7 @@ async fn rolling_upgrade_fails_no_request() {
         cluster.nodes[node].must_be_ready();
         load.run(ROUNDS_FOR_SNAPSHOT).await;
         use_released_client(&cluster, &node.to_string());
-        let now = cluster.ctl_json(&["tso"])[0]["ts"].to_string();
+        let now = cluster.ctl_json(&["debug", "tso"])[0]["ts"].to_string();
         let flashback = ["flashback", "--prefix", "unused", "--to-time", &now, "--yes"];
         must_exit(&cluster, &flashback, 0, "");
     }

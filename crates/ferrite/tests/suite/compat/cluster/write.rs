@@ -48,7 +48,10 @@ async fn write_fixtures() {
         let (key, value, expires_at) = EXPIRING;
         let applied = clients
             .1
-            .apply(vec![], vec![Mutation::put(key, value).until(expires_at)])
+            .try_apply(
+                vec![],
+                vec![Mutation::put(key, value).with_ttl(std::time::UNIX_EPOCH + Duration::from_secs(expires_at))],
+            )
             .await;
         assert!(matches!(applied, Ok(Applied::Committed { .. })), "{applied:?}");
     }

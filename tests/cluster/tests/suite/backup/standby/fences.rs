@@ -1,15 +1,15 @@
 //! The closed keys of a standby, from the follower's start to the promotion.
 
-use client::AbortKind;
+use client::ErrorCode;
 
 use super::*;
 
 /// Returns why a raw write and a transaction fail.
-async fn rejections(clients: &Clients, key: &str) -> [Option<AbortKind>; 2] {
+async fn rejections(clients: &Clients, key: &str) -> [Option<ErrorCode>; 2] {
     let raw = clients.raw.put(bytes(key), "late").await.err();
     let changes = vec![(bytes(key), Some(bytes("late")))];
     let txn = clients.txn.write(changes, TxnOptions::default()).await.err();
-    [raw, txn].map(|error| error?.abort_kind())
+    [raw, txn].map(|error| error?.last_code())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
@@ -22,15 +22,15 @@ async fn only_the_follower_writes_before_the_promotion_and_only_applications_aft
     for follower in followers {
         must_stop(follower);
     }
-    assert_eq!(rejections(&standby, "b").await, [Some(AbortKind::Fenced); 2]);
+    assert_eq!(rejections(&standby, "b").await, [Some(ErrorCode::Fenced); 2]);
     let directory = Backups::new();
     let file = directory.at("pairs.csv");
     std::fs::write(&file, "key,value\nb,1\n").unwrap();
-    must_fail(&target, &["import", &file, "--txn"], 2, "nothing was imported");
+    must_fail(&target, &["data", "import", &file, "--txn"], 2, "nothing was imported");
 
     let (late, before) = (as_follower(&target).await, standby.txn.timestamp().await.unwrap());
-    assert_eq!(column(&target, &["promote", "--yes"], "compared"), [false, false]);
-    assert_eq!(rejections(&late, "b").await, [Some(AbortKind::Fenced); 2]);
+    assert_eq!(column(&target, &["standby", "promote", "--yes"], "compared"), [false, false]);
+    assert_eq!(rejections(&late, "b").await, [Some(ErrorCode::Fenced); 2]);
     let error = standby.txn.snapshot(before).get("a").await.unwrap_err();
     assert!(error.to_string().contains("promotion"), "{error}");
     standby.put_both("b", "2").await;
@@ -48,7 +48,7 @@ async fn only_the_follower_writes_before_the_promotion_and_only_applications_aft
         );
         interrupted.await.unwrap_err();
     }
-    assert_eq!(column(&target, &["promote", "--yes"], "undone_keys"), [0, 0]);
+    assert_eq!(column(&target, &["standby", "promote", "--yes"], "undone_keys"), [0, 0]);
     standby.must_both_be(&[("a", "1"), ("b", "2")]).await;
 }
 
@@ -67,14 +67,19 @@ async fn a_fence_without_a_job_is_taken_over_or_lifted_only_on_request() {
         let job = lease::list(&connections).await.unwrap().unfinished.remove(0);
         assert!(lease::forget(&connections, &job).await.unwrap());
     }
-    must_fail(&target, &migrate(&from, &["--txn", "--follow"]), 2, "overwrite or delete");
+    must_fail(&target, &standby_args("follow", &from, &["--txn"]), 2, "overwrite or delete");
     export_must_fail(&target, &["--txn"], "--as-is");
-    must_fail(&target, &["promote", "--yes"], 2, "--as-is");
-    must_fail(&target, &["promote", "--as-is"], 2, "pass --yes");
-    assert_eq!(rejections(&standby, "b").await, [None, Some(AbortKind::Fenced)]);
+    must_fail(&target, &["standby", "promote", "--yes"], 2, "--as-is");
+    must_fail(&target, &["standby", "promote", "--as-is"], 2, "pass --yes");
+    assert_eq!(rejections(&standby, "b").await, [None, Some(ErrorCode::Fenced)]);
 
-    assert_eq!(column(&target, &["promote", "--as-is", "--yes"], "data"), ["txn"]);
+    assert_eq!(column(&target, &["standby", "promote", "--as-is", "--yes"], "data"), ["txn"]);
     standby.commit(&[("b", Some("3"))]).await;
     assert_eq!(standby.txn_pairs().await, pairs(&[("a", "2"), ("b", "3")]));
-    must_fail(&target, &migrate(&from, &["--txn", "--follow", "--yes"]), 2, "were promoted");
+    must_fail(
+        &target,
+        &standby_args("follow", &from, &["--txn", "--yes"]),
+        2,
+        "were promoted",
+    );
 }

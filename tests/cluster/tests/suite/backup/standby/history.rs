@@ -104,7 +104,7 @@ async fn an_unsafe_recovery_of_either_cluster_is_repaired_by_copying() {
     }
 
     diverge_and_recover(&standby).await;
-    must_fail(&target, &["promote", "--yes"], 2, "an unsafe recovery");
+    must_fail(&target, &["standby", "promote", "--yes"], 2, "an unsafe recovery");
     export_must_fail(&target, &["--txn"], "an unsafe recovery");
     export_must_fail(&target, &[], "an unsafe recovery");
     let followers = follow_both(&target, &source);
@@ -112,7 +112,7 @@ async fn an_unsafe_recovery_of_either_cluster_is_repaired_by_copying() {
     for follower in followers {
         must_stop(follower);
     }
-    must_succeed(&target, &["promote", "--yes"]);
+    must_succeed(&target, &["standby", "promote", "--yes"]);
     standby.must_both_be(&[("a", "1")]).await;
 }
 
@@ -139,7 +139,7 @@ async fn a_follower_of_tikv_compares_the_data_when_it_stops() {
     let from = incoming.local_addr().unwrap().to_string();
     let endpoint = PdServer::new(AsTikv(primary.txn.pd().clone()));
     let endpoint = tokio::spawn(tonic::transport::Server::builder().serve_with_incoming(endpoint, incoming));
-    let follow = || Background::ctl(&target, &migrate(&from, &["--follow", "--txn"]));
+    let follow = || Background::ctl(&target, &standby_args("follow", &from, &["--txn"]));
 
     let mut follower = follow();
     must_catch_up(STANDBY, &standby, &primary).await;
@@ -148,13 +148,13 @@ async fn a_follower_of_tikv_compares_the_data_when_it_stops() {
     assert_eq!(follower.0.wait().unwrap().code(), Some(1));
     let summary: Value = serde_json::from_reader(follower.0.stdout.take().unwrap()).unwrap();
     assert!(summary["caught_up"] == false && summary["differences"] == 1, "{summary}");
-    must_fail(&target, &["promote", "--yes"], 2, "no complete copy");
+    must_fail(&target, &["standby", "promote", "--yes"], 2, "no complete copy");
 
     let follower = follow();
     must_catch_up(STANDBY, &standby, &primary).await;
     assert_eq!(must_stop(follower)["differences"], 0);
     endpoint.abort();
     drop(source);
-    assert_eq!(must_succeed(&target, &["promote", "--yes"])["compared"], true);
+    assert_eq!(must_succeed(&target, &["standby", "promote", "--yes"])["compared"], true);
     assert_eq!(standby.txn_pairs().await, pairs(&[("a", "1")]));
 }

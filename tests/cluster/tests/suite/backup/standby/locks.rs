@@ -18,7 +18,7 @@ async fn acquire(clients: &Clients, name: &'static str) -> client::Lease {
 
 /// Returns true if a guarded write commits. A renewal and a release have the same check, in every client.
 async fn holds(clients: &Clients, guard: Check) -> bool {
-    let applied = clients.txn.apply(vec![guard], vec![Mutation::put("report", "1")]).await;
+    let applied = clients.txn.try_apply(vec![guard], vec![Mutation::put("report", "1")]).await;
     matches!(applied.unwrap(), Applied::Committed { .. })
 }
 
@@ -37,14 +37,14 @@ async fn a_promotion_returns_no_lock_and_no_fencing_token() {
     let earlier = acquire(&primary, "ada").await;
     must_stop(follower);
     let from = source.endpoints().join(",");
-    must_succeed(&target, &migrate(&from, &["--txn", "--compare"]));
+    must_succeed(&target, &standby_args("compare", &from, &["--txn"]));
     let stopped = primary.now().await;
     assert!(earlier.release().await.unwrap());
     let has_passed = async || primary.now().await.physical_ms() > stopped.physical_ms() + 5000;
     wait_until("the source's time has passed all that the standby has seen", has_passed).await;
     let later = acquire(&primary, "bob").await;
 
-    must_succeed(&target, &["promote", "--yes", "--force"]);
+    must_succeed(&target, &["standby", "promote", "--yes", "--force"]);
     assert!(!holds(&standby, earlier.guard()).await && !holds(&standby, copied.guard()).await);
     // The holder may still be working, so the lock stays taken until it expires or is deleted.
     assert!(
@@ -65,7 +65,7 @@ async fn a_flashback_and_a_restore_return_no_lock() {
     let (clients, url) = (Clients::of(&cluster).await, backups.at("old"));
     let earlier = acquire(&clients, "ada").await;
     let lookalike = Mutation::put("flat", "lease:42:ada").with_ttl(HOUR);
-    let applied = clients.txn.apply(Vec::new(), vec![lookalike]).await;
+    let applied = clients.txn.try_apply(Vec::new(), vec![lookalike]).await;
     assert!(matches!(applied, Ok(Applied::Committed { .. })), "{applied:?}");
     let then = snapshot_ts(&must_succeed(&cluster, &["backup", "create", "--to", &url])).to_string();
     let flash_back = || must_succeed(&cluster, &["flashback", "--to-time", &then, "--yes"]);

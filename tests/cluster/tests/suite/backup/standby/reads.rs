@@ -28,7 +28,7 @@ async fn a_standby_and_a_fenced_cluster_serve_only_their_recovery_points() {
     assert_eq!(primary.txn.recovery_point(..).await.unwrap().stale_time_ms(), None);
     must_fail(&target, &["scan", "--txn"], 2, "belong to a standby");
     assert_eq!(must_succeed(&target, &["get", "a", "--txn", "--stale"])["value"], "whole");
-    must_fail(&target, &["get", "a", "--stale"], 2, "have no snapshot");
+    must_fail(&target, &["get", "a", "--raw", "--stale"], 2, "have no snapshot");
     let exported = run(&target, &["data", "export", "--txn", "--stale"], 0).stdout;
     assert!(String::from_utf8(exported).unwrap().contains("whole"));
 
@@ -37,7 +37,7 @@ async fn a_standby_and_a_fenced_cluster_serve_only_their_recovery_points() {
     must_both_catch_up(&standby, &primary).await;
     run(&target, &["standby", "switch-over", "--from", &from, "--yes"], 0);
     standby.put_both("a", "new").await;
-    for kind in [&["--txn"][..], &[]] {
+    for kind in [&["--txn"][..], &["--raw"]] {
         must_fail(&source, &[&["get", "a"], kind].concat(), 2, "a switchover has fenced");
         assert_eq!(
             must_succeed(&source, &[&["get", "a", "--stale"], kind].concat())["value"],

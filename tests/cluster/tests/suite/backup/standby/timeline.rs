@@ -96,9 +96,9 @@ impl Site {
 async fn chain() -> ([Site; 3], [Background; 2]) {
     let [east, west, north] = [Site::start().await, Site::start().await, Site::start().await];
     east.create("shop").await;
-    let first = follow_source(&west.0, &east.0, &["--all"]);
+    let first = follow_source(&west.0, &east.0, &[]);
     must_both_catch_up(&west.1, &east.1).await;
-    let second = follow_source(&north.0, &west.0, &["--all"]);
+    let second = follow_source(&north.0, &west.0, &[]);
     must_both_catch_up(&north.1, &west.1).await;
     ([east, west, north], [first, second])
 }
@@ -117,7 +117,11 @@ async fn a_lagging_standby_is_promoted_with_the_keyspaces_of_its_recovery_point(
     drop(followers);
 
     for standby in [&north, &west] {
-        let promote = async || command(&standby.0, &["promote", "--yes", "--force"]).output().unwrap();
+        let promote = async || {
+            command(&standby.0, &["standby", "promote", "--yes", "--force"])
+                .output()
+                .unwrap()
+        };
         wait_until("the promotion", async || promote().await.status.success()).await;
         assert_eq!(standby.keyspace("shop").await, Some((Enabled, 0)));
         assert_eq!(standby.keyspace("DEFAULT").await, Some((Enabled, 0)));
@@ -149,7 +153,7 @@ async fn a_chain_removes_a_keyspace_once_its_data_has_passed_the_removal() {
     }
     for (follower, standby) in followers.into_iter().rev().zip([&north, &west]) {
         assert_eq!(stop(follower), Some(0));
-        standby.ctl("promote --yes --force");
+        standby.ctl("standby promote --yes --force");
         assert_eq!(standby.keyspace("shop").await, Some((Tombstone, 0)));
         standby.must_have_keys("shop-2").await;
     }
@@ -160,7 +164,7 @@ async fn a_chain_removes_a_keyspace_once_its_data_has_passed_the_removal() {
 async fn a_promotion_applies_the_changes_that_a_killed_follower_had_stored_with_its_point() {
     let (east, west) = (Site::start().await, Site::start().await);
     east.create("shop").await;
-    let follower = follow_source(&west.0, &east.0, &["--all"]);
+    let follower = follow_source(&west.0, &east.0, &[]);
     must_both_catch_up(&west.1, &east.1).await;
     assert_eq!(stop(follower), Some(0));
 
@@ -183,7 +187,7 @@ async fn a_promotion_applies_the_changes_that_a_killed_follower_had_stored_with_
         Err::<(), _>(backup::Error::LeaseLost)
     });
     killed.await.unwrap_err();
-    west.ctl("promote --yes --force");
+    west.ctl("standby promote --yes --force");
     assert_eq!(west.keyspace("shop").await, Some((Disabled, 0)));
 }
 

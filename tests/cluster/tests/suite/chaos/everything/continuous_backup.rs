@@ -90,7 +90,7 @@ impl ContinuousBackup {
                 .find(|job| job["kind"] == JOB_KIND)
                 .and_then(|job| job["id"].as_str())
             {
-                Some(id) => drop(run.ctl(&["job", "forget", id, "--yes"]).await?),
+                Some(id) => drop(run.ctl(&["job", "remove", id, "--yes"]).await?),
                 None if jobs.is_empty() => {}
                 None => return Ok(()),
             }

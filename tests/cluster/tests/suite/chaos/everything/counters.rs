@@ -149,7 +149,7 @@ impl Increment {
             })
         } else {
             let client = run.txn.with_deadline(self.options.deadline);
-            match client.apply(vec![self.check()], self.mutations()).await {
+            match client.try_apply(vec![self.check()], self.mutations()).await {
                 Ok(applied) => Ok(self.on_applied(run, applied)?),
                 Err(error) => Err(error),
             }

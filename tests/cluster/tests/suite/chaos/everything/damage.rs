@@ -42,7 +42,7 @@ pub async fn flip_bit(node: &Node, run: &Run, random: &mut StdRng) -> Result<Pat
             Some(path) if flip_random_bit(path, random).is_ok() => return Ok(path.clone()),
             _ => ensure!(MonoTime::now() < deadline, "store {store} has no SST"),
         }
-        run.ctl(&["compact", "--store", &store]).await?;
+        run.ctl(&["data", "compact", "--store", &store]).await?;
     }
 }
 
@@ -53,7 +53,7 @@ pub async fn wait_for_repair(node: &mut Node, run: &Run, sst: &Path, mut should_
     while sst.exists() {
         ensure!(MonoTime::now() < deadline, "{} was not repaired", sst.display());
         // A compaction reads every block, so it finds the corruption if no client has.
-        run.ctl(&["compact", "--store", &store]).await?;
+        run.ctl(&["data", "compact", "--store", &store]).await?;
         if std::mem::take(&mut should_restart) {
             node.check_alive()?;
             node.kill();
@@ -62,7 +62,7 @@ pub async fn wait_for_repair(node: &mut Node, run: &Run, sst: &Path, mut should_
         node.wait_until_ready()?;
         tokio::time::sleep(RETRY_INTERVAL).await;
     }
-    run.ctl_until_success(&["rule", "check"]).await
+    run.ctl_until_success(&["placement", "rule", "check"]).await
 }
 
 fn copy_dir(from: &Path, to: &Path) -> Result<()> {

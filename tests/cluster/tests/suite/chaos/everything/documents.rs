@@ -35,7 +35,7 @@ impl Documents {
                     table.write(run, &mut random).await?;
                 }
             }
-            run.ctl_until_success(&["compact"]).await?;
+            run.ctl_until_success(&["data", "compact"]).await?;
             let seen = observe_large_write(run, &format!("{prefix}large"), &statuses).await?;
             if seen.iter().any(Compression::is_everywhere) {
                 let stores = statuses.into_iter().map(|status| (status, 0.0)).collect();

@@ -161,7 +161,9 @@ impl Client {
     /// Returns true if the write is acknowledged.
     async fn put(&self, key: String) -> Result<bool> {
         Ok(match self {
-            Client::Grpc(client) => if_available(client.apply(Vec::new(), vec![Mutation::put(key, "probe")]).await)?.is_some(),
+            Client::Grpc(client) => {
+                if_available(client.try_apply(Vec::new(), vec![Mutation::put(key, "probe")]).await)?.is_some()
+            }
             Client::Http(client) => client.post("put", &json!({ "key": key, "value": "probe" })).await?.is_ok(),
         })
     }

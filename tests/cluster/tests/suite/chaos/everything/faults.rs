@@ -183,7 +183,7 @@ impl Faults {
         run.wait_until_healthy(&AFTEREFFECTS).await?;
         self.wait_until(MonoTime::now() + STABLE_FOR).await?;
         run.wait_until_healthy(&AFTEREFFECTS).await?;
-        run.ctl_until_success(&["rule", "check"]).await?;
+        run.ctl_until_success(&["placement", "rule", "check"]).await?;
         self.note("the cluster has recovered".to_owned());
         Ok(())
     }

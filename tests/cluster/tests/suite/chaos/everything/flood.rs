@@ -32,7 +32,8 @@ pub async fn prepare(run: &Run, store: u64) -> Result<()> {
         if let Some(region) = found.and_then(|found| found.region) {
             if region.peers.iter().all(|peer| peer.store_id != store) {
                 let [id, from, to] = [region.id, region.peers[0].store_id, store].map(|id| id.to_string());
-                run.ctl(&["operator", "add", "transfer-peer", &id, &from, &to]).await?;
+                run.ctl(&["placement", "operator", "add", "transfer-peer", &id, &from, &to])
+                    .await?;
             } else if matches!(pd.split_regions(bounds.clone()).await, Ok((100, _))) {
                 return Ok(());
             }

@@ -23,7 +23,7 @@ use crate::chaos::value;
 /// Half of the writes go to this many keys, which are often overwritten before they expire. The others stay until the sweep.
 const BUSY_KEYS: u32 = 8;
 /// The time within which the sweep deletes an expired key, unless a fault delays it.
-const SWEEP_SECONDS: u64 = 60;
+const SWEEP_MS: u64 = 60_000;
 const SWEPT_KEYS_CHECKED: usize = 10;
 
 pub struct Leases {
@@ -38,7 +38,8 @@ struct Lease {
     /// The name of the value.
     name: Option<String>,
     commit_ts: Ts,
-    /// The possible expiries. A TTL counts from a timestamp that only the client knows, so the first read determines the expiry.
+    /// The possible expiries in milliseconds. A TTL counts from a timestamp that only the client knows, so the first read
+    /// determines the expiry.
     expiry: Option<RangeInclusive<u64>>,
 }
 
@@ -77,7 +78,7 @@ impl Leases {
         let put = self.draw(random);
         match put.perform(run, random).await? {
             Outcome::Committed(commit_ts) => {
-                let expiry = |start: Ts, ttl: Duration| (start.physical_ms() + ttl.as_millis() as u64).div_ceil(1000);
+                let expiry = |start: Ts, ttl: Duration| start.physical_ms() + ttl.as_millis() as u64;
                 let lease = Lease {
                     name: value::name_of(&put.key, Some(&put.value)),
                     commit_ts,
@@ -91,11 +92,11 @@ impl Leases {
         Ok(())
     }
 
-    /// Checks all keys, and returns the time of the snapshot in Unix seconds.
+    /// Checks all keys, and returns the time of the snapshot in Unix milliseconds.
     async fn read(&mut self, run: &Run, from: ReadFrom) -> Result<u64> {
         let keys: Vec<String> = self.leases.keys().cloned().collect();
         let (ts, entries) = read_entries(run, keys, from).await?;
-        let now = ts.physical_ms() / 1000;
+        let now = ts.physical_ms();
         for (key, lease) in &mut self.leases {
             let found = entries.iter().find(|entry| entry.key == key.as_bytes());
             let checked = lease.on_read(key, found, now);
@@ -120,7 +121,7 @@ impl Workload for Leases {
 
     async fn verify(&mut self, run: &Run) -> Result<()> {
         let now = self.read(run, ReadFrom::Leader).await?;
-        let is_due = |lease: &Lease| lease.expiry.as_ref().is_some_and(|expiry| expiry.end() + SWEEP_SECONDS < now);
+        let is_due = |lease: &Lease| lease.expiry.as_ref().is_some_and(|expiry| expiry.end() + SWEEP_MS < now);
         let due = self.leases.iter().filter(|(_, lease)| is_due(lease));
         let due: Vec<(String, Ts)> = due.map(|(key, lease)| (key.clone(), lease.commit_ts)).collect();
         for (key, commit_ts) in due.into_iter().take(SWEPT_KEYS_CHECKED) {
@@ -143,7 +144,7 @@ impl Lease {
             name == self.name && commit_ts == self.commit_ts,
             "it reads {name:?} of {commit_ts}"
         );
-        match (&mut self.expiry, entry.expires_at) {
+        match (&mut self.expiry, entry.expires_at_ms()) {
             (None, None) => {}
             (Some(expiry), Some(found)) if expiry.contains(&found) && now < found => *expiry = found..=found,
             (_, found) => bail!("it has the expiry {found:?}"),
@@ -163,7 +164,7 @@ impl Put {
                 put = put.with_ttl(ttl);
             }
             let client = run.txn.with_deadline(options.deadline);
-            match client.apply(Vec::new(), vec![put]).await {
+            match client.try_apply(Vec::new(), vec![put]).await {
                 Ok(Applied::Committed { commit_ts, .. }) => Ok(commit_ts),
                 Ok(failed) => bail!("a batch without checks has returned {failed:?}"),
                 Err(error) => Err(error),
@@ -190,7 +191,7 @@ impl Function for Put {
 async fn wait_until_swept(run: &Run, key: &str, commit_ts: Ts) -> Result<()> {
     let deadline = MonoTime::now() + RECOVERY_TIMEOUT;
     loop {
-        let output = run.ctl(&run.in_keyspace(&["mvcc", key])).await?;
+        let output = run.ctl(&run.in_keyspace(&["debug", "mvcc", key])).await?;
         let versions: Vec<Value> = test_cluster::rows(&output);
         let has = |kind: &str| {
             let mut of_kind = versions.iter().filter(|row| row["type"] == kind);

@@ -169,7 +169,7 @@ async fn attempt(run: &Run, target: &Target) -> Result<(), Error> {
         }
         Kind::Txn if target.is_batch => {
             let client = run.txn.with_deadline(ATTEMPT_TIMEOUT);
-            let _has_no_checks = client.apply(Vec::new(), vec![Mutation::put(key, value)]).await?;
+            let _has_no_checks = client.try_apply(Vec::new(), vec![Mutation::put(key, value)]).await?;
         }
         Kind::Txn => {
             let client = run.txn.with_deadline(ATTEMPT_TIMEOUT);

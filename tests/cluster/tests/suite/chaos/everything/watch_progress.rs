@@ -61,11 +61,13 @@ impl WatchProgress {
             self.watch = Some(run.txn.watch(KeyRange::prefix(self.prefix), options).await?);
             return Ok(None);
         };
-        let before = watch.checkpoint();
+        let before = watch.checkpoint().ts;
         let batch = tokio::time::timeout(ATTEMPT_TIMEOUT, watch.try_next())
             .await
             .unwrap_or(Ok(None))?;
-        Ok(batch.map(|batch| batch.checkpoint).filter(|checkpoint| *checkpoint > before))
+        Ok(batch
+            .map(|batch| batch.checkpoint.ts)
+            .filter(|checkpoint| *checkpoint > before))
     }
 }
 

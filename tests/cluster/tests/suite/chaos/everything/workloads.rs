@@ -54,8 +54,8 @@ impl Workload for Imports {
         }
         let file = run.path("import.jsonl");
         std::fs::write(&file, lines)?;
-        let mut args = run.in_keyspace(&["import", &file]);
-        args.extend((table.kind == Kind::Txn).then_some("--txn"));
+        let mut args = run.in_keyspace(&["data", "import", &file]);
+        args.push(if table.kind == Kind::Txn { "--txn" } else { "--raw" });
 
         // The command repeats writes of unknown outcome, so even after a success an earlier attempt may still arrive.
         table.record(&changes, false);
@@ -255,9 +255,15 @@ impl Workload for Maintenance {
             .unwrap_or_default()
             .to_string();
         let (event, args) = match random.random_range(0..6) {
-            0 => ("compaction", vec!["compact", "--store", &holder]),
-            1 => ("leader transfer", vec!["operator", "add", "transfer-leader", &id, &holder]),
-            2 | 3 => ("move", vec!["operator", "add", "transfer-peer", &id, &holder, &spare]),
+            0 => ("compaction", vec!["data", "compact", "--store", &holder]),
+            1 => (
+                "leader transfer",
+                vec!["placement", "operator", "add", "transfer-leader", &id, &holder],
+            ),
+            2 | 3 => (
+                "move",
+                vec!["placement", "operator", "add", "transfer-peer", &id, &holder, &spare],
+            ),
             _ => {
                 if matches!(pd.split_regions(vec![boundary]).await, Ok((100, _))) {
                     run.record("split");
@@ -272,7 +278,7 @@ impl Workload for Maintenance {
     }
 
     async fn verify(&mut self, run: &Run) -> Result<()> {
-        run.ctl_until_success(&["rule", "check"]).await
+        run.ctl_until_success(&["placement", "rule", "check"]).await
     }
 }
 

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use base::Ts;
-use client::{AbortKind, Applied, Entry, Error, KeyRange, Lease, LeaseOptions, Mutation, ScanOptions, TxnClient, TxnOptions};
+use client::{Applied, Entry, Error, ErrorCode, KeyRange, Lease, LeaseOptions, Mutation, ScanOptions, TxnClient, TxnOptions};
 use futures::TryStreamExt;
 use history::Outcome;
 use parking_lot::Mutex;
@@ -102,7 +102,7 @@ impl Locks {
             let (outcome, is_rejected) = match guarded_write(client, lease, key.clone(), number).await {
                 Ok(true) => (Outcome::Ok, false),
                 Ok(false) => (Outcome::Failed, true),
-                Err(error) if error.hint() == client::Hint::Refused && error.abort_kind() == Some(AbortKind::GuardFailed) => {
+                Err(error) if error.hint() == client::Hint::Refused && error.last_code() == Some(ErrorCode::GuardFailed) => {
                     (Outcome::Failed, true)
                 }
                 Err(error) => (outcome_of(error)?, false),
@@ -128,7 +128,7 @@ async fn guarded_write(client: &TxnClient, lease: &Lease, key: String, number: u
     let mut mutations = vec![Mutation::put(key, token)];
     mutations.extend((number % 3 == 1).then(|| Mutation::add("count", 1)));
     Ok(matches!(
-        client.apply(vec![lease.guard()], mutations).await?,
+        client.try_apply(vec![lease.guard()], mutations).await?,
         Applied::Committed { .. }
     ))
 }

@@ -31,12 +31,12 @@ fn files_with_marker(is_encrypted: bool) -> BTreeSet<String> {
     let line = |number| format!("{MARKER}{number:04},{}\n", MARKER.repeat(100));
     std::fs::write(&csv, format!("key,value\n{}", (0..PAIRS).map(line).collect::<String>())).unwrap();
     for line in [
-        format!("import {csv}"),
-        format!("import --txn {csv}"),
-        format!("region --split-at {MARKER}0700"),
+        format!("data import --raw {csv}"),
+        format!("data import --txn {csv}"),
+        format!("region --raw --split-at {MARKER}0700"),
         // PD stores the keys of a rule. No data is in its range.
-        format!("rule set test/marked --count 1 --override --yes --start {MARKER}x --end {MARKER}y"),
-        format!("put {MARKER}last {MARKER}"),
+        format!("placement rule set test/marked --count 1 --override --yes --start {MARKER}x --end {MARKER}y"),
+        format!("put --raw {MARKER}last {MARKER}"),
     ] {
         cluster.must_run(&line);
     }
@@ -50,7 +50,11 @@ fn files_with_marker(is_encrypted: bool) -> BTreeSet<String> {
     search(&cluster);
 
     let stores = [0, 1].map(|node| cluster.nodes[node].store_id());
-    let region = || cluster.ctl_json(&["region", "--key", &format!("{MARKER}last")]).pop();
+    let region = || {
+        cluster
+            .ctl_json(&["region", "--raw", "--key", &format!("{MARKER}last")])
+            .pop()
+    };
     let mut origin = None;
     WAIT.must_hold("the replica has moved", || {
         let Some(region) = region() else { return false };
@@ -61,7 +65,7 @@ fn files_with_marker(is_encrypted: bool) -> BTreeSet<String> {
         let to = stores.into_iter().find(|store| *store != from).unwrap();
         let [id, from_text, to_text] = [&region["id"].as_u64().unwrap(), &from, &to].map(u64::to_string);
         // PD rejects the operator while another one runs.
-        cluster.ctl(&["operator", "add", "transfer-peer", &id, &from_text, &to_text]);
+        cluster.ctl(&["placement", "operator", "add", "transfer-peer", &id, &from_text, &to_text]);
         region["voters"] == serde_json::json!([to])
     });
     // A restore stages files, and ingests them.
@@ -69,7 +73,7 @@ fn files_with_marker(is_encrypted: bool) -> BTreeSet<String> {
         format!("backup create --to {backup}{backup_key}"),
         format!("restore --yes --from {backup}{backup_key}"),
         "compact".into(),
-        format!("put {MARKER}unflushed {MARKER}"),
+        format!("put --raw {MARKER}unflushed {MARKER}"),
     ] {
         cluster.must_run(&line);
         search(&cluster);
@@ -78,7 +82,7 @@ fn files_with_marker(is_encrypted: bool) -> BTreeSet<String> {
     cluster.nodes.iter_mut().for_each(|node| node.kill());
     search(&cluster);
     cluster.start_all();
-    let pairs = cluster.must_run(&format!("scan --prefix {MARKER} --limit 10000"));
+    let pairs = cluster.must_run(&format!("scan --raw --prefix {MARKER} --limit 10000"));
     assert_eq!(pairs.lines().count(), PAIRS + 2);
     search(&cluster);
     found

@@ -17,11 +17,11 @@ use crate::process::stderr;
 async fn a_tenant_exports_its_keyspace_and_leaves_barriers_and_space_to_the_admin() {
     let secure = Secure::start(&[Part::Both], "v2", |_| NAMES.to_owned());
     secure.admin("keyspace create shop");
-    secure.admin("grant a write --keyspace shop");
+    secure.admin("grants add a write --keyspace shop");
     let (tenant, admin) = (secure.txn("a", keyspace(1024)).await, secure.txn("ops", keyspace(1024)).await);
     let written = tenant.write(vec![("exported".into(), Some("v".into()))], TxnOptions::default());
     written.await.expect("write");
-    let export = secure.ctl("a", "--keyspace shop export --txn");
+    let export = secure.ctl("a", "--keyspace shop data export --txn");
     let has_key = String::from_utf8_lossy(&export.stdout).contains("exported");
     assert!(export.status.success() && has_key, "{}", stderr(&export));
 
@@ -33,7 +33,7 @@ async fn a_tenant_exports_its_keyspace_and_leaves_barriers_and_space_to_the_admi
         let pin = tenant.pd().update_service_safe_point("job", Some(1024), Ts(now.0 + 1), ttl);
         pin.await.expect("set or remove a safe point of the same name");
     }
-    secure.admin("gc release job --yes");
+    secure.admin("gc remove job --yes");
 
     let put = message!(PutRequest {
         key: "/keyspaces/tidb/1024/large".into(),

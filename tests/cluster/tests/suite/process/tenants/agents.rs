@@ -21,7 +21,7 @@ fn start_with_tenants() -> Secure {
     let secure = start();
     for name in TENANTS {
         secure.admin(&format!("keyspace create {name}"));
-        secure.admin(&format!("grant {name} write --keyspace {name}"));
+        secure.admin(&format!("grants add {name} write --keyspace {name}"));
     }
     secure
 }
@@ -57,7 +57,7 @@ fn rows(secure: &Secure, line: &str) -> Vec<Value> {
 
 /// Each tenant writes a raw and a transactional value.
 fn write(secure: &Secure, value: &str) {
-    for (name, kind) in TENANTS.into_iter().flat_map(|name| [(name, ""), (name, " --txn")]) {
+    for (name, kind) in TENANTS.into_iter().flat_map(|name| [(name, " --raw"), (name, " --txn")]) {
         let line = format!("put --keyspace {name} key {name}-{value}{kind}");
         secure.new_ctl(name).line(&line).must_succeed();
     }
@@ -66,7 +66,7 @@ fn write(secure: &Secure, value: &str) {
 /// Each tenant must read its own values, and be denied those of the other.
 #[track_caller]
 fn must_have(secure: &Secure, value: &str) {
-    for (name, kind) in TENANTS.into_iter().flat_map(|name| [(name, ""), (name, " --txn")]) {
+    for (name, kind) in TENANTS.into_iter().flat_map(|name| [(name, " --raw"), (name, " --txn")]) {
         let line = format!("--json get --keyspace {name} key{kind}");
         for reader in TENANTS {
             let output = secure.ctl(reader, &line);

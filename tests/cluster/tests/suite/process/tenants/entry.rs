@@ -10,7 +10,7 @@ async fn grants_roles_and_the_audit_log_apply_to_the_original_caller() {
     let mut secure = Secure::start(&[Part::Pd, Part::Store], "v1", |_| NAMES.to_owned());
     let entry = free_ports(1)[0].to_string();
     secure.cluster.restart_with(0, &["--entry-addr", &entry]);
-    secure.admin("grant a write --prefix a/");
+    secure.admin("grants add a write --prefix a/");
     for batch_commands in [true, false] {
         let options = ClientOptions {
             batch_commands,
@@ -27,7 +27,7 @@ async fn grants_roles_and_the_audit_log_apply_to_the_original_caller() {
     })
     .await;
 
-    let compact = |name| secure.ctl(name, &format!("compact --pd-addr {entry}"));
+    let compact = |name| secure.ctl(name, &format!("data compact --pd-addr {entry}"));
     assert!(compact("ops").status.success());
     assert!(crate::process::stderr(&compact("a")).contains("admin-allowed-cn"));
     only_probes_need_no_certificate(&secure, &entry).await;

@@ -108,11 +108,11 @@ impl Scene {
     async fn start() -> Scene {
         let settings = |_: &_| format!("{NAMES}[raft]\nelection-ticks = 100\n[pd]\nmerge-after = '0s'\n");
         let secure = Secure::start(&[Part::Both, Part::Store, Part::Store], "v2", settings);
-        secure.admin("scheduler remove balance-leader");
+        secure.admin("placement scheduler remove balance-leader");
         secure.cluster.must_be_replicated();
         for (name, boundary) in [("a", "a"), ("b", "z")] {
             secure.admin(&format!("keyspace create secret-of-{name}"));
-            secure.admin(&format!("grant {name} write --keyspace secret-of-{name}"));
+            secure.admin(&format!("grants add {name} write --keyspace secret-of-{name}"));
             secure.admin(&format!(
                 "--keyspace secret-of-{name} region --txn --split-at secret-of-{name}/{boundary}"
             ));

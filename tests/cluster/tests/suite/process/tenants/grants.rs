@@ -39,9 +39,9 @@ async fn prefix_grants_confine_raw_and_transactional_clients() {
     let secure = Secure::start(&[Part::Both], "v1", |_| OPEN.to_owned());
     let (raw, txn) = (secure.raw("a", Api::V1).await, secure.txn("a", Api::V1).await);
     raw.put("customers/b/1", "before the first grant").await.expect("put");
-    secure.admin("grant a write --prefix customers/a/");
-    secure.admin("grant b write --prefix customers/b/");
-    secure.admin("grant reader read --prefix customers/a/ --prefix customers/b/");
+    secure.admin("grants add a write --prefix customers/a/");
+    secure.admin("grants add b write --prefix customers/b/");
+    secure.admin("grants add reader read --prefix customers/a/ --prefix customers/b/");
     let own = ["customers/a/1", "customers/a/5", "customers/a/9"];
     raw.batch_put(own.map(|key| (key, "v"))).await.expect("put");
     txn.write(own.map(|key| (key.into(), Some("v".into()))).into(), TxnOptions::default())
@@ -59,13 +59,13 @@ async fn prefix_grants_confine_raw_and_transactional_clients() {
     let reversed = [own[2], own[1], own[0]];
     assert_eq!(keys(raw.scan(.., backwards)).await.expect("scan"), reversed);
     assert_eq!(keys(snapshot.scan(.., backwards)).await.expect("scan"), reversed);
-    let export = secure.ctl("a", "export --txn");
+    let export = secure.ctl("a", "data export --txn");
     assert!(
         export.status.success() && String::from_utf8_lossy(&export.stdout).contains(own[2]),
         "{export:?}"
     );
     // The clients have cached the region from before these splits.
-    for form in ["", " --txn"] {
+    for form in [" --raw", " --txn"] {
         secure.admin(&format!(
             "region{form} --split-at b --split-at customers/a/4 --split-at customers/b/4"
         ));
@@ -107,7 +107,7 @@ async fn prefix_grants_confine_raw_and_transactional_clients() {
         wait_until("the first collection", async || status("ops", path) != 503).await;
         assert_eq!([status("a", path), status("ops", path)], [for_tenant, 200], "{path}");
     }
-    assert!(stderr(&secure.ctl("a", "grant a write --prefix customers/")).contains("admin-allowed-cn"));
+    assert!(stderr(&secure.ctl("a", "grants add a write --prefix customers/")).contains("admin-allowed-cn"));
     secure.admin("grants off --yes");
     raw.get("customers/b/1").await.expect("get");
 }
@@ -118,8 +118,8 @@ async fn a_revocation_reaches_open_streams_and_is_audited() {
     let settings = |dir: &std::path::Path| format!("{NAMES}[log]\nlevel = 'warn'\naudit-file = {:?}\n", dir.join("audit.jsonl"));
     let secure = Secure::start(&[Part::Both], "v2", settings);
     secure.admin("keyspace create shop");
-    secure.admin("grant a write --keyspace shop --etcd-prefix /a/");
-    secure.admin("grant b write --etcd-prefix /b/");
+    secure.admin("grants add a write --keyspace shop --etcd-prefix /a/");
+    secure.admin("grants add b write --etcd-prefix /b/");
     let raw = secure.raw("a", keyspace(1024)).await;
     raw.put("private-key", "private-value").await.expect("put");
     let pd = |name| secure.channel(name, &secure.cluster.endpoints()[0]);
@@ -127,7 +127,7 @@ async fn a_revocation_reaches_open_streams_and_is_audited() {
     let (_, mut others_events) = watch(pd("b"), "/b/key").await;
     assert!(created.created && !created.canceled, "{created:?}");
 
-    secure.admin("revoke a");
+    secure.admin("grants remove a");
     assert_refused(raw.put("private-key", "private-value").await, DENIED);
     let ended = tokio::time::timeout(TIMEOUT, events.message())
         .await
@@ -185,7 +185,7 @@ async fn a_revocation_reaches_open_streams_and_is_audited() {
 async fn restarts_and_missing_settings_do_not_open_the_cluster() {
     let public_status = format!("{OPEN}status-client-cert = false\n");
     let mut secure = Secure::start(&[Part::Pd, Part::Store], "v1", |_| public_status.clone());
-    secure.must_refuse("grant a write --prefix a", "security.status-client-cert is false");
+    secure.must_refuse("grants add a write --prefix a", "security.status-client-cert is false");
     let reload = |secure: &Secure, settings: &str| {
         std::fs::write(secure.config(), settings).expect("write the configuration");
         for node in &secure.cluster.nodes {
@@ -195,7 +195,7 @@ async fn restarts_and_missing_settings_do_not_open_the_cluster() {
     std::fs::write(secure.config(), NAMES).expect("write the configuration");
     (0..2).for_each(|node| secure.cluster.restart_with(node, &[]));
     wait_until("the grant succeeds", async || {
-        secure.ctl("ops", "grant a write --prefix a").status.success()
+        secure.ctl("ops", "grants add a write --prefix a").status.success()
     })
     .await;
     let raw = secure.raw("a", Api::V1).await;
@@ -269,7 +269,7 @@ async fn a_node_waits_for_the_grants_only_if_it_has_enforced_them() {
 async fn a_pd_follower_forwards_the_identity_of_its_caller() {
     let secure = Secure::start(&[Part::Both, Part::Pd], "v1", |_| NAMES.to_owned());
     wait_until("the grant succeeds", async || {
-        secure.ctl("ops", "grant a write --etcd-prefix /a/").status.success()
+        secure.ctl("ops", "grants add a write --etcd-prefix /a/").status.success()
     })
     .await;
     for member in secure.cluster.endpoints() {

@@ -26,7 +26,7 @@ fn check_revocation(secure: &Secure, ops: &HttpApi, a: &HttpApi) {
     let mut watch = a.send("watch", &[], &json!({"prefix": "a/"})).expect("watch");
     a.must_put("a/2", "before");
     assert_eq!(watch.next_event().expect("the put")["changes"][0]["value"], "before");
-    secure.admin("revoke a");
+    secure.admin("grants remove a");
     ops.must_put("a/2", "after");
     assert_eq!(watch.next_event().expect("an error")["error"]["code"], "denied");
     a.must_fail("get", json!({"key": "a/2"}), "denied");
@@ -45,7 +45,7 @@ fn grants_of_prefixes_apply_at_another_store() {
     // Both have connected before grants are enforced.
     ops.must_put("b/1", "foreign");
     let ts = a.must_put("a/1", "own");
-    secure.admin("grant a write --prefix a/");
+    secure.admin("grants add a write --prefix a/");
     let own = json!({"op": "put", "key": "a/1", "value": "changed"});
     for (operation, body) in [
         ("get", json!({"key": "b/1"})),
@@ -78,8 +78,8 @@ fn grants_of_prefixes_apply_at_another_store() {
 fn keyspaces_roles_and_quotas_apply_at_the_entry_nodes_own_store() {
     let (secure, [ops, a, reader]) = start(&[Part::Both], Some("shop"));
     secure.admin("keyspace create shop");
-    secure.admin("grant a write --keyspace shop");
-    secure.admin("grant reader read --keyspace shop");
+    secure.admin("grants add a write --keyspace shop");
+    secure.admin("grants add reader read --keyspace shop");
     for (caller, keyspace, code) in [
         (&ops, None, "invalid"),
         (&ops, Some("unknown"), "not_found"),

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use base::MonoTime;
-use client::{Applied, ClientOptions, LeaseOptions, Mutation, RawClient, TxnClient, TxnOptions};
+use client::{ClientOptions, LeaseOptions, Mutation, RawClient, TxnClient, TxnOptions};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 use serde_json::Value;
@@ -77,10 +77,10 @@ async fn a_keyspace_is_disabled_enabled_and_deleted() {
     txn.write(vec![("k".into(), Some("v".into()))], TxnOptions::default())
         .await
         .expect("write");
-    cluster.new_ctl().line("compact").must_succeed();
+    cluster.new_ctl().line("data compact").must_succeed();
     let engine = cluster.nodes[0].data_dir().join("store/engine");
     assert!(sst_bytes(&engine) > 8 * MIB);
-    assert!(stderr(&cluster.ctl(&["keyspace", "delete", "shop", "--yes"])).contains("is enabled"));
+    assert!(stderr(&cluster.ctl(&["keyspace", "remove", "shop", "--yes"])).contains("is enabled"));
 
     cluster.new_ctl().line("keyspace disable shop").must_succeed();
     cluster.restart_with(0, &[]);
@@ -99,7 +99,7 @@ async fn a_keyspace_is_disabled_enabled_and_deleted() {
     cluster.new_ctl().line("keyspace disable shop").must_succeed();
     cluster
         .new_ctl()
-        .line("keyspace delete shop --yes --erase-now")
+        .line("keyspace remove shop --yes --erase-now")
         .must_succeed();
     wait_until("the disk is freed", async || sst_bytes(&engine) < MIB).await;
     assert_refused(shop.put("k", "v").await, "keyspace `shop` was deleted");
@@ -132,7 +132,7 @@ async fn a_deleted_keyspace_leaves_the_raft_log_of_a_hibernated_region() {
     cluster.new_ctl().line("keyspace disable shop").must_succeed();
     cluster
         .new_ctl()
-        .line("keyspace delete shop --yes --erase-now")
+        .line("keyspace remove shop --yes --erase-now")
         .must_succeed();
     wait_until("the log is erased", async || {
         cluster.logs().contains("erased deleted keyspaces from the Raft log")
@@ -161,10 +161,7 @@ async fn a_full_keyspace_accepts_deletes_and_then_writes_again() {
             vec![Mutation::put(key, lease.record().clone()).with_ttl(TIMEOUT)],
         )
     };
-    assert!(
-        matches!(put_record("leader").await, Ok(Applied::Committed { .. })),
-        "a renewal adds no data"
-    );
+    assert!(put_record("leader").await.is_ok(), "a renewal adds no data");
     assert_refused(put_record("copy").await, "space quota");
     let space = usage(&cluster)["space"].as_u64().expect("a number");
     assert!((2 * MIB..4 * MIB).contains(&space), "{space}");

@@ -143,15 +143,17 @@ async fn exists(client: &TxnClient, key: &'static str, ts: Ts) -> bool {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_read_grant_is_enough_for_a_check_in_any_region() {
     let secure = Secure::start(&[Part::Both], "v1", |_| NAMES.to_owned());
-    secure.admin("grant reader read --prefix a/");
-    secure.admin("grant reader write --prefix r/");
+    secure.admin("grants add reader read --prefix a/");
+    secure.admin("grants add reader write --prefix r/");
     let (client, admin) = (secure.txn("reader", Api::V1).await, secure.txn("ops", Api::V1).await);
     for is_split in [false, true] {
         if is_split {
             admin.pd().split_regions(vec![admin.border("m")]).await.expect("split");
         }
         for mutation in [client::Mutation::put("r/name", "v"), client::Mutation::add("r/count", 1)] {
-            let applied = client.apply(vec![client::Check::absent("a/closed")], vec![mutation]).await;
+            let applied = client
+                .try_apply(vec![client::Check::absent("a/closed")], vec![mutation])
+                .await;
             assert!(matches!(applied, Ok(client::Applied::Committed { .. })), "{applied:?}");
         }
     }
@@ -161,9 +163,9 @@ async fn a_read_grant_is_enough_for_a_check_in_any_region() {
 async fn only_a_writer_decides_the_outcome_of_its_transaction() {
     let secure = Secure::start(&[Part::Both], "v1", |_| NAMES.to_owned());
     for grant in ["a write --prefix a/", "b write --prefix b/", "reader read --prefix a/"] {
-        secure.admin(&format!("grant {grant}"));
+        secure.admin(&format!("grants add {grant}"));
     }
-    secure.admin("grant reader write --prefix r/");
+    secure.admin("grants add reader write --prefix r/");
     let steps = async |name| Steps::of(&secure, name, ApiVersion::V1).await;
     let (mut a, mut b, mut reader, mut admin) = (steps("a").await, steps("b").await, steps("reader").await, steps("ops").await);
     let client = secure.txn("reader", Api::V1).await;

@@ -20,7 +20,7 @@ fn readers(secure: &Secure, keyspace: &str) -> [bool; 3] {
 }
 
 fn revoked(secure: &Secure) -> String {
-    String::from_utf8(secure.ctl("ops", "certificates revoked").stdout).unwrap()
+    String::from_utf8(secure.ctl("ops", "security certificates revoked").stdout).unwrap()
 }
 
 fn background(secure: &Secure, line: &str) -> Process {
@@ -33,7 +33,7 @@ fn standby(target: &Secure, source: &Secure, keys: &str) -> Process {
         &source.cluster.endpoints()[0],
         flags(&source.files("ops")).join(" ").replace("--", "--from-"),
     );
-    background(target, &format!("migrate --follow {keys} --from {from} {tls}"))
+    background(target, format!("standby follow --from {from} {tls} {keys}").trim_end())
 }
 
 /// Waits until all jobs of `host` can recover the present of `source`.
@@ -55,14 +55,14 @@ async fn copies_get_the_grants_of_their_time_and_no_revoked_one() {
     let url = backups.path().display();
     old.admin("keyspace create shop");
     old.admin("put --txn --keyspace shop key value");
-    old.admin("grant a write --keyspace shop");
-    old.admin("grant reader read --keyspace shop");
+    old.admin("grants add a write --keyspace shop");
+    old.admin("grants add reader read --keyspace shop");
     old.admin("keyspace quota shop --rate 4321");
     old.admin(&format!("backup create --to {url}/mon"));
-    old.admin("revoke reader");
-    old.admin("grant late read --keyspace shop");
+    old.admin("grants remove reader");
+    old.admin("grants add late read --keyspace shop");
     // The other cluster has its own CA, so its `b` keeps working.
-    old.admin("certificates revoke --name b --allow-unknown");
+    old.admin("security certificates revoke --name b --allow-unknown");
     old.admin(&format!("backup create --to {url}/tue"));
 
     let restore = format!("restore --from {url}/mon --yes");
@@ -83,7 +83,7 @@ async fn copies_get_the_grants_of_their_time_and_no_revoked_one() {
     assert!(String::from_utf8_lossy(&new.ctl("ops", "keyspace usage").stdout).contains("4321"));
     assert!(revoked(&new).contains("\nb "));
     assert!(!String::from_utf8_lossy(&new.ctl("ops", "grants").stdout).contains("late"));
-    new.admin("revoke a");
+    new.admin("grants remove a");
     // A restore that installs no grant needs no newer record.
     std::fs::write(&manifest, "damaged").unwrap();
     new.admin(&restore);
@@ -93,12 +93,12 @@ async fn copies_get_the_grants_of_their_time_and_no_revoked_one() {
     assert!(stderr(&open).contains("TLS is off"), "{open:?}");
 
     // A standby adds its source's grants to the target's own.
-    new.admin("grant b read --keyspace DEFAULT");
+    new.admin("grants add b read --keyspace DEFAULT");
     let _follower = standby(&new, &old, "--txn --from-keyspace shop --keyspace DEFAULT");
     wait_until("the grant arrives", async || readers(&new, "DEFAULT") == [true, true, false]).await;
-    old.admin("certificates revoke --name reader --allow-unknown");
+    old.admin("security certificates revoke --name reader --allow-unknown");
     wait_until("the revocation arrives", async || revoked(&new).contains("\nreader ")).await;
-    old.admin("revoke a");
+    old.admin("grants remove a");
     wait_until("the grant is revoked", async || {
         readers(&new, "DEFAULT") == [false, true, false]
     })
@@ -121,18 +121,18 @@ async fn copies_keep_the_grants_that_a_rebuilt_pd_has_lost() {
     let url = backups.path().display();
     let follow = |old: &Secure| {
         [
-            standby(&mirror, old, "--all"),
+            standby(&mirror, old, ""),
             background(old, &format!("backup follow --to {url} --interval 1s")),
         ]
     };
     old.admin("keyspace create shop --id 7");
     old.admin("put --txn --keyspace shop key value");
-    old.admin("grant reader read --keyspace shop");
+    old.admin("grants add reader read --keyspace shop");
     let followers = follow(&old);
     must_catch_up(&old, &old).await;
-    old.admin("grant a write --keyspace shop");
-    old.admin("certificates revoke --name reader");
-    old.admin("revoke reader");
+    old.admin("grants add a write --keyspace shop");
+    old.admin("security certificates revoke --name reader");
+    old.admin("grants remove reader");
     must_catch_up(&old, &old).await;
     must_catch_up(&mirror, &old).await;
     drop(followers);
@@ -161,13 +161,16 @@ async fn copies_keep_the_grants_that_a_rebuilt_pd_has_lost() {
     assert_eq!([&mirror, &restored].map(revoked), [&old; 2].map(revoked));
 
     old.admin("keyspace create shop --id 7");
-    old.admin("grant b read --keyspace shop");
+    old.admin("grants add b read --keyspace shop");
     wait_until("the new grants arrive", async || {
         readers(&mirror, "shop") == [false, true, false]
     })
     .await;
 
     // The primary still accepts a certificate that only its standby has revoked.
-    let revoked = mirror.new_ctl("ops").line("certificates revoke --name b").must_exit(1);
+    let revoked = mirror
+        .new_ctl("ops")
+        .line("security certificates revoke --name b")
+        .must_exit(1);
     assert!(stderr(&revoked).contains("make it there too"), "{revoked:?}");
 }

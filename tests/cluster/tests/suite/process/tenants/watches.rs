@@ -51,7 +51,7 @@ fn assert_refused(error: WatchError, reason: &str) {
 #[ignore = "slow: repeated restarts, large data, or waits for periodic tasks"]
 async fn a_denial_ends_only_the_watch_that_it_concerns() {
     let secure = Secure::start(&[Part::Both], "v1", |_| NAMES.to_owned());
-    secure.admin("grant a write --prefix a/ --prefix c/");
+    secure.admin("grants add a write --prefix a/ --prefix c/");
     let client = secure.txn("a", Api::V1).await;
     let mut kept = client.watch("a/".."a0", WatchOptions::default()).await.expect("watch");
     let revoked = client.watch("c/".."c0", WatchOptions::default()).await.expect("watch");
@@ -59,7 +59,7 @@ async fn a_denial_ends_only_the_watch_that_it_concerns() {
     assert_refused(denied.expect_err("a denial"), "permission denied");
     must_deliver(&client, "a/1", &mut kept).await;
 
-    secure.admin("revoke a --prefix c/");
+    secure.admin("grants remove a --prefix c/");
     must_end(revoked, "permission denied").await;
     must_deliver(&client, "a/2", &mut kept).await;
 }
@@ -89,7 +89,7 @@ async fn the_locks_of_a_deleted_keyspace_do_not_stall_other_watches() {
 
     secure.admin("keyspace disable shop");
     must_end(ended, "keyspace `shop` is disabled").await;
-    secure.admin("keyspace delete shop --yes --erase-now");
+    secure.admin("keyspace remove shop --yes --erase-now");
     must_deliver(&other, "k", &mut kept).await;
     must_arrive("x\0\x04\x01k", &mut of_all).await;
 }

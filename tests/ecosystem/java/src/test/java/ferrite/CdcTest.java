@@ -28,7 +28,7 @@ class CdcTest {
   void everyChangeArrivesAcrossASplitAndALeaderChange() throws Exception {
     try (var started = new Cluster("cdc", "")) {
       cluster = started;
-      cluster.ctl("scheduler balance off");
+      cluster.ctl("placement scheduler balance off");
       // The client cannot start on a region whose start key is empty.
       cluster.ctl("region --txn --split-at cdc/");
       checkpoint = now();
@@ -99,6 +99,6 @@ class CdcTest {
   }
 
   private long now() throws Exception {
-    return cluster.ctl("tso").get(0).get("ts").asLong();
+    return cluster.ctl("debug tso").get(0).get("ts").asLong();
   }
 }

@@ -45,8 +45,8 @@ class ChangeTest {
     });
     try {
       for (var key : List.of("load00010", "load00020", "load00030")) {
-        cluster.ctl("region --split-at " + key);
-        cluster.moveLeader("--key " + key);
+        cluster.ctl("region --raw --split-at " + key);
+        cluster.moveLeader("--raw --key " + key);
         cluster.movePdLeader();
       }
     } finally {
@@ -58,7 +58,7 @@ class ChangeTest {
   /** The client's backoff doubles, so a batch exceeds its two seconds if a new region has no leader for one second. */
   @Test
   void thePartsOfASplitHaveLeadersAtOnce() throws Exception {
-    cluster.ctl("scheduler balance off");
+    cluster.ctl("placement scheduler balance off");
     var session = cluster.raw(conf -> {});
     var raw = session.createRawClient();
     var waitsMs = new ArrayList<Long>();
@@ -97,9 +97,9 @@ class ChangeTest {
     try {
       Cluster.await("the store has joined", () -> cluster.ctl("store").size() == 4);
       var id = cluster.ctl("store").get(3).get("id");
-      var region = cluster.ctl("region --key survivor").get(0);
+      var region = cluster.ctl("region --raw --key survivor").get(0);
       if (!Cluster.votes(id, region)) {
-        cluster.ctl("operator add transfer-peer " + region.get("id") + " " + region.at("/voters/0") + " " + id);
+        cluster.ctl("placement operator add transfer-peer " + region.get("id") + " " + region.at("/voters/0") + " " + id);
       }
       cluster.moveLeader(region.get("id"), id);
       // An election may take longer than the two seconds that a call has by default.

@@ -76,7 +76,9 @@ final class Cluster implements AutoCloseable {
   /** Returns the lines that `ferrite ctl` prints. The command must succeed. */
   List<JsonNode> ctl(String command) throws Exception {
     var ctl = start("ctl --json --pd-addr " + pd() + " " + command);
-    var lines = JSON.readerFor(JsonNode.class).<JsonNode>readValues(ctl.getInputStream()).readAll();
+    // IDs and timestamps are strings, but the tests compare them as numbers.
+    var text = new String(ctl.getInputStream().readAllBytes()).replaceAll("\"(\\d+)\"", "$1");
+    var lines = JSON.readerFor(JsonNode.class).<JsonNode>readValues(text).readAll();
     assertEquals(0, ctl.waitFor(), "ctl " + command + ", see " + serverLog);
     return lines;
   }
@@ -90,12 +92,12 @@ final class Cluster implements AutoCloseable {
 
   void moveLeader(JsonNode id, JsonNode store) throws Exception {
     // Otherwise PD may move the leader back before the test has observed the transfer.
-    ctl("scheduler balance off");
+    ctl("placement scheduler balance off");
     await("region " + id + " is at rest with a copy on " + store, () -> {
       var region = ctl("region " + id).get(0);
-      return votes(store, region) && region.get("pending").isEmpty() && ctl("operator").isEmpty();
+      return votes(store, region) && region.get("pending").isEmpty() && ctl("placement operator").isEmpty();
     });
-    ctl("operator add transfer-leader " + id + " " + store);
+    ctl("placement operator add transfer-leader " + id + " " + store);
     await("store " + store + " leads", () -> ctl("region " + id).get(0).get("leader").equals(store));
   }
 
