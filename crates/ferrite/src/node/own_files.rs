@@ -76,18 +76,21 @@ impl OwnFiles {
         agent
             .set_start_check(move || weak.upgrade().map(|files| files.check_now()).unwrap_or_default())
             .await;
-        let (mut reported, mut probed) = (Vec::new(), self.authorities());
+        let (mut reported, mut previous, mut trusted) = (Vec::new(), self.authorities(), self.authorities());
         for poll in 1_u64.. {
             tokio::time::sleep(interval).await;
             let authorities = self.authorities();
-            if poll.is_multiple_of(POLLS_PER_PROBE) || self.mismatch.lock().is_some() || authorities != probed {
+            if poll.is_multiple_of(POLLS_PER_PROBE) || self.mismatch.lock().is_some() || authorities != trusted {
                 self.probe_other_nodes().await;
+                // A listener can load new files before the dialer does. The probes have used them only if a poll lies in between.
+                let is_probed = authorities == previous && !authorities.is_empty();
                 // A node with the files of another cluster needs its open connections, to serve and to report the mistake.
-                if self.mismatch.lock().is_none() && !authorities.is_empty() {
+                if is_probed && self.mismatch.lock().is_none() {
                     self.security.tenants.trust_only(authorities.clone());
+                    trusted.clone_from(&authorities);
                 }
-                probed = authorities;
             }
+            previous = authorities;
             let files = self.clone();
             let Ok(errors) = blocking(move || Ok(files.poll())).await else {
                 return;
