@@ -20,7 +20,7 @@ from schemathesis import GenerationMode
 EXAMPLES = int(os.environ.get("FERRITE_OPENAPI_EXAMPLES", "10"))
 TIMEOUT = 60
 OPERATIONS = ["get", "batch-get", "scan", "put", "delete", "apply", "commit", "token", "outcome"]
-OPERATIONS += ["turn", "end-turn", "timestamp", "stale-snapshot", "watch"]
+OPERATIONS += ["turn", "end-turn", "hold", "timestamp", "stale-snapshot", "watch"]
 # What the data can make of a well-formed request, such as a timestamp that was never issued.
 OUTCOMES = {"check_failed", "conflict", "too_old", "refused"}
 # A schema cannot express a token's checksum, or the range of a number in a string.
@@ -41,7 +41,7 @@ class Server:
     def post(self, operation: str, body: Any) -> requests.Response:
         """Returns before the body has arrived, because that of a watch never ends."""
         url, headers = f"{self.url}/{operation}", {"Content-Type": "application/json"}
-        data = body if isinstance(body, bytes) else json.dumps(body)
+        data = body if isinstance(body, bytes | Iterator) else json.dumps(body)
         return self.session.post(url, data, params=self.query, headers=headers, stream=True, timeout=TIMEOUT)
 
     def call(self, operation: str, body: Any) -> Any:
@@ -146,4 +146,4 @@ def test_responses_that_drawn_requests_rarely_get(server: Server) -> None:
     token = server.call("token", {"key": key})
     deleted = server.call("delete", {"key": key, **token})
     assert server.call("outcome", token)["commit_ts"] == deleted["commit_ts"]
-    assert server.call("put", b" " * (21 << 20))["error"]["code"] == "too_large"
+    assert server.call("put", iter([b" " * (21 << 20)]))["error"]["code"] == "too_large"

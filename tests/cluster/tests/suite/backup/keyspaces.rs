@@ -230,7 +230,7 @@ async fn a_backup_offers_nothing_of_a_keyspace_that_was_removed_meanwhile() {
     );
     let whole = format!("restore --from {url} --dry-run");
     must_say(&cluster, &whole, 2, "because it was removed meanwhile");
-    assert_eq!(ctl(&cluster, &format!("{whole}ow gaps"), 0).0["selected_pairs"], 2);
+    assert_eq!(ctl(&cluster, &format!("{whole} --allow gaps"), 0).0["selected_pairs"], 2);
 }
 
 #[test]
@@ -301,13 +301,13 @@ async fn a_whole_cluster_switches_over_and_fails_back() {
         2,
         "nothing was changed",
     );
-    ctl(&east, "standby promote --yes", 0);
+    ctl(&east, "standby promote --yes --force", 0);
     // Both clusters accept writes now, so no switchover is in effect.
     must_say(&west, &repetition, 1, "no standby");
     must_say(&east, &format!("standby switch-over {from_west} --yes"), 1, "no standby");
     // The promotion bars only the old primary from a single keyspace. Another source gets the usual question.
     for (source, expected) in [(&from_west, "were promoted"), (&from_east, "deletes 1 ")] {
-        let line = format!("standby follow {source} --from-keyspace 0 --keyspace late --txnow-empty");
+        let line = format!("standby follow {source} --from-keyspace 0 --keyspace late --txn --allow-empty");
         must_say(&east, &line, 2, expected);
     }
     let failback = format!("standby follow {from_east}");
@@ -359,5 +359,9 @@ async fn a_keyspace_is_removed_only_after_its_unfinished_restore_is_given_up() {
     must_say(&cluster, "keyspace remove trial --yes", 2, &format!("job remove {id}"));
     ctl(&cluster, &format!("job remove {id} --yes"), 0);
     ctl(&cluster, "keyspace remove trial --yes --erase-now", 0);
-    ctl(&cluster, &format!("backup createow-empty --to {}", backups.at("after")), 0);
+    ctl(
+        &cluster,
+        &format!("backup create --allow-empty --to {}", backups.at("after")),
+        0,
+    );
 }

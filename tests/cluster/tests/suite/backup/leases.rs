@@ -91,6 +91,7 @@ async fn a_second_job_is_rejected_until_the_first_has_died() {
         &[
             "data",
             "migrate",
+            "--raw",
             "--from",
             &from,
             "--yes",

@@ -55,7 +55,7 @@ async fn a_copy_of_raw_keys_fails_beside_the_other_column_families() {
     for command in [migrate(&from, &[]), vec!["standby", "follow", "--from", &from, "--raw"]] {
         must_fail(&target, &command, 2, "column families");
     }
-    must_succeed(&target, &migrate(&from, &["--prefix", "a"]));
+    must_succeed(&target, &migrate(&from, &["--raw", "--prefix", "a"]));
     must_succeed(&target, &migrate(&from, &["--txn"]));
     Clients::of(&target).await.must_both_be(&[("a", "1")]).await;
 }

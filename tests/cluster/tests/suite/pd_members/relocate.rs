@@ -27,7 +27,7 @@ fn copy_of(original: &Cluster, parts: &[Part]) -> Cluster {
 fn stopped_with_data(parts: &[Part]) -> Cluster {
     let mut cluster = Cluster::start(parts, &[]);
     cluster.must_be_replicated();
-    retry_ctl(&cluster, "put k before");
+    retry_ctl(&cluster, "put --raw k before");
     cluster.nodes.iter_mut().for_each(Node::kill);
     cluster
 }
@@ -54,11 +54,11 @@ fn check_copy_is_independent(parts: &[Part]) -> Cluster {
     started.iter_mut().for_each(Node::start);
     started.iter_mut().for_each(Node::must_be_ready);
     assert!(store_addresses(&copy).iter().all(|address| !addresses.contains(address)));
-    assert_eq!(retry_ctl(&copy, "get k"), "before");
-    retry_ctl(&copy, "put k copy");
-    assert_eq!(retry_ctl(&original, "get k"), "before");
-    retry_ctl(&original, "put k original");
-    assert_eq!(retry_ctl(&copy, "get k"), "copy");
+    assert_eq!(retry_ctl(&copy, "get --raw k"), "before");
+    retry_ctl(&copy, "put --raw k copy");
+    assert_eq!(retry_ctl(&original, "get --raw k"), "before");
+    retry_ctl(&original, "put --raw k original");
+    assert_eq!(retry_ctl(&copy, "get --raw k"), "copy");
     assert_eq!(store_addresses(&original), addresses);
     copy
 }
@@ -112,7 +112,7 @@ fn a_copy_with_three_pd_members_runs_beside_its_original() {
     copy.start_all();
     retry_ctl(&copy, "placement scheduler location-labels zone");
     copy.nodes[0].kill();
-    assert_eq!(retry_ctl(&copy, "get k"), "copy");
+    assert_eq!(retry_ctl(&copy, "get --raw k"), "copy");
 }
 
 #[test]
@@ -139,7 +139,7 @@ fn a_copied_node_replaces_its_original_only_once_that_has_stopped() {
         std::fs::rename(original.nodes[index].data_dir(), node.data_dir()).unwrap();
         node.start();
         node.must_be_ready();
-        assert_eq!(retry_ctl(&original, "get k"), "before");
+        assert_eq!(retry_ctl(&original, "get --raw k"), "before");
     }
 }
 
@@ -149,7 +149,7 @@ fn a_copied_node_replaces_its_original_only_once_that_has_stopped() {
 fn a_running_store_stops_once_its_copy_has_replaced_it() {
     let parts = [Part::Pd, Part::Store];
     let mut original = Cluster::start(&parts, &[]);
-    retry_ctl(&original, "put k before");
+    retry_ctl(&original, "put --raw k before");
     original.nodes.iter().for_each(Node::pause);
     let mut copy = copy_of(&original, &parts);
     original.nodes[0].resume();
@@ -164,7 +164,7 @@ fn a_running_store_stops_once_its_copy_has_replaced_it() {
     assert_eq!(replaced.must_exit().code(), Some(2));
     let log = replaced.log();
     assert!(log.contains("a copy of this store has started"), "{log}");
-    assert_eq!(retry_ctl(&original, "get k"), "before");
+    assert_eq!(retry_ctl(&original, "get --raw k"), "before");
 }
 
 /// The leader sends the wrong address only to that address, so the member's own state still has the right one.
@@ -213,5 +213,5 @@ async fn a_store_corrects_its_address_after_a_late_registration_of_an_earlier_ru
     eventually(&cluster, "the store has its address", || {
         (store_addresses(&cluster) == addresses).then_some(())
     });
-    retry_ctl(&cluster, "put k after");
+    retry_ctl(&cluster, "put --raw k after");
 }

@@ -99,7 +99,7 @@ fn an_existing_node_is_encrypted_changes_its_keys_and_is_decrypted() {
     for line in [
         format!("put {MARKER}1 {MARKER}"),
         format!("region --split-at {MARKER}"),
-        "compact".into(),
+        "data compact".into(),
     ] {
         cluster.must_run(&line);
     }

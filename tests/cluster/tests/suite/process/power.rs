@@ -91,7 +91,8 @@ fn the_migration_of_release_0_1_survives_cuts() {
     for dir in [&dir, &control] {
         tar("-xzf", "0.1.0", "v1", &dir.path().join("0"));
     }
-    let read = |cluster: &Cluster| cluster.must_run("scan --prefix key-00") + &cluster.must_run("scan --txn --prefix key-00");
+    let read =
+        |cluster: &Cluster| cluster.must_run("scan --raw --prefix key-00") + &cluster.must_run("scan --txn --prefix key-00");
     let mut expected = String::new();
     run_in(control.path(), &mut cluster, |cluster| expected = read(cluster));
     assert!(expected.contains("raw 1 2;") && expected.contains("txn 1 2;"));

@@ -168,7 +168,7 @@ async fn one_address_serves_every_client_and_outlives_its_node() {
             .all(|node| stores.contains(&node.addr.to_string()))
     );
     assert_eq!(must_ctl(&address, "member --json").lines().count(), 3);
-    for line in ["upgrade", "feed list", "data", "compact", "safe-to-stop pd-2 --wait 30s"] {
+    for line in ["upgrade", "feed list", "data compact", "safe-to-stop pd-2 --wait 30s"] {
         must_ctl(&address, line);
     }
 

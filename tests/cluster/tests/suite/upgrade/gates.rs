@@ -111,7 +111,7 @@ async fn nothing_newer_is_sent_or_written_at_the_previous_level() {
         ".ferrite_raft.SnapshotPart:1",
         ".ferrite_pd.GroupMessage:1",
         "/pdpb.PD/StoreHeartbeat",
-        "lock-tag:b",
+        "lock-tag:c",
         "entry:frame",
         "write-tag:e",
     ] {

@@ -29,7 +29,8 @@ async fn only_the_follower_writes_before_the_promotion_and_only_applications_aft
     must_fail(&target, &["data", "import", &file, "--txn"], 2, "nothing was imported");
 
     let (late, before) = (as_follower(&target).await, standby.txn.timestamp().await.unwrap());
-    assert_eq!(column(&target, &["standby", "promote", "--yes"], "compared"), [false, false]);
+    let promote = ["standby", "promote", "--force", "--yes"];
+    assert_eq!(column(&target, &promote, "compared"), [false, false]);
     assert_eq!(rejections(&late, "b").await, [Some(ErrorCode::Fenced); 2]);
     let error = standby.txn.snapshot(before).get("a").await.unwrap_err();
     assert!(error.to_string().contains("promotion"), "{error}");
@@ -48,7 +49,7 @@ async fn only_the_follower_writes_before_the_promotion_and_only_applications_aft
         );
         interrupted.await.unwrap_err();
     }
-    assert_eq!(column(&target, &["standby", "promote", "--yes"], "undone_keys"), [0, 0]);
+    assert_eq!(column(&target, &promote, "undone_keys"), [0, 0]);
     standby.must_both_be(&[("a", "1"), ("b", "2")]).await;
 }
 

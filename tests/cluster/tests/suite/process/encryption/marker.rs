@@ -72,7 +72,7 @@ fn files_with_marker(is_encrypted: bool) -> BTreeSet<String> {
     for line in [
         format!("backup create --to {backup}{backup_key}"),
         format!("restore --yes --from {backup}{backup_key}"),
-        "compact".into(),
+        "data compact".into(),
         format!("put --raw {MARKER}unflushed {MARKER}"),
     ] {
         cluster.must_run(&line);
