@@ -293,14 +293,14 @@ describe('a cluster with TLS', () => {
 
   it('lets other certificates read, but not profile or change anything', async () => {
     const tab = await openAs('viewer', cluster.nodes[0], '#slow');
-    assert.equal((await cluster.ctl('put', 'secret', '1')).code, 0);
+    assert.equal((await cluster.ctl('put', '--raw', 'secret', '1')).code, 0);
     await tab.find('Latest slow requests', 'raw_put', 'secret');
     assert.deepEqual(await adminStatuses(tab), [403, 403]);
   });
 
   it('hides keys from callers without a certificate', async () => {
     const tab = await openAs(null, cluster.nodes[1], '#slow');
-    assert.equal((await cluster.ctl('put', 'secret', '1')).code, 0);
+    assert.equal((await cluster.ctl('put', '--raw', 'secret', '1')).code, 0);
     await tab.find('Latest slow requests', 'raw_put', '(hidden)');
     await tab.go('Regions');
     await tab.find('Regions in key order', '(hidden)');
@@ -332,7 +332,7 @@ describe('a cluster with keyspaces', () => {
   it('shows a key as its keyspace and its text', async () => {
     // An invalid byte, and a character that would reverse the rest of the line.
     const text = `Zoë${MARKUP}\\xff\\xe2\\x80\\xae\\n`;
-    await must(`put --keyspace shop ${text} 1`);
+    await must(`put --raw --escaped --keyspace shop ${text} 1`);
     await tab.go('Slow requests');
     await tab.find('Latest slow requests', 'raw_put', `shop (raw) ${text}`);
   });
@@ -351,7 +351,7 @@ describe('a cluster with keyspaces', () => {
     await tab.find('Latest runs', /Backup/, 'succeeded');
     await must('del --keyspace shop order');
     await must(command.replace('ferrite ctl ', '').replace('--dry-run', '--yes'));
-    assert.equal(await must('get --keyspace shop order'), 'paid\n');
+    assert.equal(await must('get --keyspace shop order'), 'paid');
 
     await tab.page.getByLabel('Time', { exact: true }).fill('2020-02-03T04:05:06');
     await tab.page.getByRole('button', { name: 'Check' }).click();
