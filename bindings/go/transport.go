@@ -53,7 +53,7 @@ type exchange struct {
 
 // newTransport calls tlsSource for each new connection. If it is nil, they are not encrypted.
 func newTransport(endpoints []string, keyspace string, timeout time.Duration, tlsSource func() *tls.Config) *transport {
-	dialer := &net.Dialer{Timeout: dialTimeout}
+	dialer := &net.Dialer{Timeout: dialTimeout, Control: limitUnsent}
 	t := &transport{scheme: "http", endpoints: endpoints, keyspace: keyspace, timeout: timeout}
 	t.http = &http.Transport{DialContext: dialer.DialContext, MaxIdleConnsPerHost: idleConnectionsMax, IdleConnTimeout: idleTimeout}
 	if tlsSource != nil {

@@ -128,7 +128,7 @@ async fn read_script(out: &Output<impl Write>) -> anyhow::Result<Vec<(usize, Lin
     let (mut lines, mut script, mut bytes) = (read_lines()?, Vec::new(), 0);
     for number in 1.. {
         let Some(line) = lines.recv().await else { break };
-        let line = line.context("read standard input")?;
+        let line = line.map_err(|error| anyhow::anyhow!("cannot read line {number} of standard input: {error}"))?;
         bytes += line.len() + 1;
         ensure!(bytes <= SCRIPT_BYTES_MAX, "the script exceeds 64 MiB: omit --retry");
         match parse(&line, out).with_context(|| format!("line {number}: {line}"))? {
@@ -156,7 +156,7 @@ async fn serve_input(session: &mut Session<'_>, out: &mut Output<impl Write>) ->
             eprint!("{}", if session.txn.is_some() { "txn> " } else { "> " });
         }
         let Some(line) = lines.recv().await else { break };
-        let line = line.context("read standard input")?;
+        let line = line.map_err(|error| anyhow::anyhow!("cannot read line {number} of standard input: {error}"))?;
         let done = async { session.serve(parse(&line, out)?, out).await }.await;
         out.flush()?;
         match done {

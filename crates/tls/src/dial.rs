@@ -244,6 +244,11 @@ impl Dialer {
     }
 
     fn watch(&self, tcp: TcpStream) -> Watchdog<Socket> {
+        // The kernel would accept megabytes at once, and an upload would then seem to stand still while they leave.
+        #[cfg(target_os = "linux")]
+        if self.traffic.is_some() {
+            let _best_effort = socket2::SockRef::from(&tcp).set_tcp_notsent_lowat(64 << 10);
+        }
         Watchdog::new(Socket(tcp), self.liveness).counting(self.traffic.clone())
     }
 

@@ -86,8 +86,10 @@ impl Snapshot {
     }
 
     pub(super) fn chosen_by_program(self) -> Snapshot {
-        let may_be_ahead = self.ts != Ts::MAX;
-        Snapshot { may_be_ahead, ..self }
+        Snapshot {
+            may_be_ahead: true,
+            ..self
+        }
     }
 
     pub(super) fn at_recovery_point(self, point: RecoveryPoint) -> Snapshot {

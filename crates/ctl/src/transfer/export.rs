@@ -52,10 +52,27 @@ pub struct ExportArgs {
 }
 
 pub async fn run(global: &crate::Args, out: &mut Output<impl Write>, args: &ExportArgs) -> anyhow::Result<bool> {
+    let is_stdout = args.file == Path::new("-") || args.file == Path::new("/dev/stdout");
+    if is_stdout || args.file.metadata().is_ok_and(|metadata| !metadata.is_file()) {
+        return write_all(global, out, args, is_stdout).await;
+    }
+    // Dropping the export deletes its partial file.
+    let mut next_signal = crate::signals::signals()?;
+    tokio::select! {
+        outcome = write_all(global, out, args, is_stdout) => outcome,
+        () = next_signal() => Err(anyhow!("the export was interrupted, so {} was not written", args.file.display())),
+    }
+}
+
+async fn write_all(
+    global: &crate::Args,
+    out: &mut Output<impl Write>,
+    args: &ExportArgs,
+    is_stdout: bool,
+) -> anyhow::Result<bool> {
     let (started, range) = (MonoTime::now(), args.selection.keys.range(out.form)?);
     let fallback = if out.is_json() { Format::Jsonl } else { Format::Csv };
     let format = args.format.or(Format::from_extension(&args.file)).unwrap_or(fallback);
-    let is_stdout = args.file == Path::new("-") || args.file == Path::new("/dev/stdout");
     let failed = |error: io::Error| {
         if is_stdout {
             crate::pipe::of_output(error).into()

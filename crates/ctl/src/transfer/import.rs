@@ -1,6 +1,6 @@
 //! `import`: writes the records of a file or a pipe to the cluster.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io::{self, Seek, SeekFrom, Write};
 use std::os::fd::AsFd;
@@ -32,6 +32,9 @@ const PAIR_OVERHEAD_BYTES: usize = 24;
 const EXPIRY_OVERHEAD_BYTES: usize = 24;
 const LOCK_OVERHEAD_BYTES: usize = 160;
 
+/// The most keys of expired rows that wait for their deletion.
+const EXPIRED_KEYS_MAX: usize = 1024;
+
 const EXAMPLES: &str = r#"Examples:
   ferrite ctl data import users.csv
   ferrite ctl data import legacy.csv --no-header --separator ';' --charset windows-1252
@@ -40,8 +43,8 @@ const EXAMPLES: &str = r#"Examples:
 /// Load key-value pairs from CSV or JSON Lines, overwriting existing keys.
 ///
 /// The fields are `key`, `value`, and optionally `ttl` (seconds) or `expires_at`, `encoding` and `kind`. Keys are transactional
-/// unless their `kind` or a flag says otherwise. With --tuple, they are tuples, and so is a JSON array. Rows that have expired
-/// are left out.
+/// unless their `kind` or a flag says otherwise. With --tuple, they are tuples, and so is a JSON array. A row that has expired
+/// leaves its key absent.
 ///
 /// If a key repeats, its last value wins. A file is validated before anything is written, but a pipe is not. An import is not
 /// atomic, and is safe to repeat.
@@ -155,26 +158,26 @@ struct Rules {
 }
 
 impl Rules {
-    /// Returns `None` if the row has expired.
-    fn admit(&mut self, Row { kind, mut record, .. }: Row) -> anyhow::Result<Option<(Kind, Record)>> {
+    /// Also returns true if the row has expired.
+    fn admit(&mut self, Row { kind, mut record, .. }: Row) -> anyhow::Result<(Kind, Record, bool)> {
         let first = *self.named.get_or_insert(kind.unwrap_or(self.default));
         ensure!(
             self.given.is_none() || kind.is_none_or(|kind| kind == first),
             "the file has both kinds of keys, which could overwrite each other: omit --txn and --raw"
         );
         let kind = self.given.or(kind).unwrap_or(self.default);
-        if let Some(expires_at_ms) = record.expires_at.ms() {
-            let Some(left_ms) = expires_at_ms.checked_sub(self.clock.now().0).filter(|ms| *ms > 0) else {
-                return Ok(None);
-            };
-            record.ttl = Some(Duration::from_millis(left_ms));
+        let left_ms = record.expires_at.ms().map(|ms| ms.saturating_sub(self.clock.now().0));
+        match left_ms {
+            Some(0) => record = Record::new(record.key, Bytes::new()),
+            Some(ms) => record.ttl = Some(Duration::from_millis(ms)),
+            None => {}
         }
         let checks = self
             .checks
             .get(&kind)
             .context("the key is transactional, but API V1TTL has only raw keys: pass --raw")?;
         checks.check(&record)?;
-        Ok(Some((kind, record)))
+        Ok((kind, record, left_ms == Some(0)))
     }
 }
 
@@ -258,8 +261,16 @@ struct Input {
     bounds: BTreeMap<Kind, (Bytes, Bytes)>,
 }
 
-/// A chunk, and the number of input bytes read so far.
-type Parsed = (Kind, Chunk, usize);
+/// Consecutive rows of one kind.
+#[derive(Default)]
+struct Rows {
+    chunk: Chunk,
+    /// The keys whose last row has expired. They are deleted, as if they had expired right after the import.
+    expired: BTreeSet<Bytes>,
+}
+
+/// Rows, and the number of input bytes read so far.
+type Parsed = (Kind, Rows, usize);
 
 impl Input {
     fn open(path: &Path, options: ReadOptions) -> io::Result<Input> {
@@ -322,12 +333,14 @@ impl Input {
 
         let label = if targets.is_some() { "import" } else { "validate" };
         let mut progress = Progress::start(label.to_owned(), self.extent.map_or(0, |(_, length)| length as usize));
-        while let Some((kind, chunk, position)) = chunks.recv().await {
+        while let Some((kind, Rows { mut chunk, expired }, position)) = chunks.recv().await {
+            chunk.records.retain(|record| !expired.contains(&record.key));
             if let Some(targets) = targets {
                 target::write(&targets[&kind], &chunk.records).await?;
+                target::delete(&targets[&kind], Vec::from_iter(expired)).await?;
             } else {
                 let known = self.bounds.get(&kind).into_iter().flat_map(|(first, last)| [first, last]);
-                let keys = chunk.records.iter().map(|record| &record.key).chain(known);
+                let keys = chunk.records.iter().map(|record| &record.key).chain(&expired).chain(known);
                 let bounds = keys.clone().min().cloned().zip(keys.max().cloned());
                 self.bounds.extend(bounds.map(|bounds| (kind, bounds)));
             }
@@ -366,22 +379,25 @@ struct Report {
 
 /// Sends all records, waiting while the queue is full.
 fn parse(mut reader: Reader<File>, mut rules: Rules, sender: &mpsc::Sender<Parsed>) -> anyhow::Result<Report> {
-    let (mut chunks, mut report) = (BTreeMap::<Kind, Chunk>::new(), Report::default());
+    let (mut chunks, mut report) = (BTreeMap::<Kind, Rows>::new(), Report::default());
     while let Some(row) = reader.next_row()? {
         let line = row.line;
         report.names_kinds |= row.kind.is_some();
-        let Some((kind, record)) = rules.admit(row).with_context(|| format!("line {line}"))? else {
+        let (kind, record, is_expired) = rules.admit(row).with_context(|| format!("line {line}"))?;
+        let rows = chunks.entry(kind).or_default();
+        if is_expired {
             report.expired += 1;
-            continue;
-        };
-        let chunk = chunks.entry(kind).or_default();
-        chunk.push(record);
-        if chunk.is_full() {
-            sender.blocking_send((kind, std::mem::take(chunk), reader.position()))?;
+            rows.expired.insert(record.key);
+        } else {
+            rows.expired.remove(&record.key);
+            rows.chunk.push(record);
+        }
+        if rows.chunk.is_full() || rows.expired.len() >= EXPIRED_KEYS_MAX {
+            sender.blocking_send((kind, std::mem::take(rows), reader.position()))?;
         }
     }
-    for (kind, chunk) in chunks {
-        sender.blocking_send((kind, chunk, reader.position()))?;
+    for (kind, rows) in chunks {
+        sender.blocking_send((kind, rows, reader.position()))?;
     }
     Ok(Report {
         warnings: reader.warnings,

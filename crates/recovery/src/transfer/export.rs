@@ -32,6 +32,7 @@ pub async fn export(
     if origin.snapshot().await?.is_recovery_point && !accepts_stale {
         return Err(Unready("the keys are a standby; pass --stale to export its recovery point".to_owned()).into());
     }
+    origin.check_no_migration().await?;
     let has_written = Cell::new(false);
     let attempt = async || {
         let (ts, time) = if accepts_stale {

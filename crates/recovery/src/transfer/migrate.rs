@@ -155,6 +155,7 @@ impl Migration<'_> {
         let range = &options.range;
         Origin::new(to, range).check_no_open_restore().await?;
         let origin = Origin::new(from, range);
+        origin.check_no_migration().await?;
         let mut source = Source::new(from, options.ttl).await?;
         let snapshot = origin.snapshot().await?;
         if snapshot.is_recovery_point {

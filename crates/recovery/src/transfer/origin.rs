@@ -102,6 +102,18 @@ impl Origin {
         reason.map_or(Ok(snapshot), |reason| Err(Unready(reason).into()))
     }
 
+    /// Fails if a migration has written only some of the keys. Unlike a restore, it does not close them.
+    pub async fn check_no_migration(&self) -> Result<()> {
+        match self.survey().await?.begun.iter().find(|job| job.kind() == Kind::Migration) {
+            Some(Job { id, .. }) => Err(Unready(format!(
+                "migration job {id} into the keys to read is unfinished or found differences; in their cluster, repeat it, or \
+                 accept the keys as they are with `ferrite ctl job remove {id} --yes`"
+            ))
+            .into()),
+            None => Ok(()),
+        }
+    }
+
     /// Fails with [`Unready`] if reads that began at `ts` may have returned a part of a restore, or lost writes.
     pub async fn check_since(&self, ts: Ts) -> Result<()> {
         let survey = self.survey().await?;

@@ -35,8 +35,13 @@ pub async fn write(cluster: &Dataset, records: &[Record]) -> Result<()> {
     apply(cluster, records, async |batch| Ok(put_batch(cluster, batch).await?)).await
 }
 
+/// Deletes all keys, but not atomically.
+pub async fn delete(cluster: &Dataset, keys: Vec<Bytes>) -> Result<()> {
+    write_fenced(cluster, None, &[], keys).await
+}
+
 /// Like [`write()`], and also deletes keys. No write is sent, and no transaction commits, after the lease has expired.
-/// Without a lease, the client must have a fence token.
+/// A job without a lease must give its client a fence token.
 pub(crate) async fn write_fenced(
     cluster: &Dataset,
     lease: Option<&Lease<'_>>,

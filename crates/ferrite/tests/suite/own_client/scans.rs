@@ -83,6 +83,7 @@ async fn a_snapshot_from_the_future_is_rejected() {
     let ahead = db.snapshot_at(Ts::compose(now.physical_ms() + 3_600_000, 0));
     let errors = [
         ahead.get("a").await.unwrap_err(),
+        db.snapshot_at(Ts::MAX).get("a").await.unwrap_err(),
         ahead.get_many(["a"]).await.unwrap_err(),
         ahead.scan("a").try_next().await.unwrap_err(),
     ];

@@ -118,6 +118,22 @@ fn import_validates_first_and_the_last_value_wins() {
 }
 
 #[test]
+fn an_expired_row_replaces_earlier_values_with_none() {
+    let site = Site::start("v2", "");
+    for kind in ["--txn", "--raw"] {
+        site.must(&format!("put existing 1 {kind} --keyspace 1"));
+        let rows = "existing,2,1\nrepeated,1,\nrepeated,2,1\nrenewed,1,1\nrenewed,2,\n";
+        site.run(
+            &format!("data import - {kind} --keyspace 1"),
+            &format!("key,value,expires_at\n{rows}"),
+            0,
+        );
+        let pairs = site.must(&format!("scan {kind} --keyspace 1"));
+        assert_eq!(pairs, [serde_json::json!({"key": "renewed", "value": "2"})]);
+    }
+}
+
+#[test]
 fn migrate_keeps_ttls_and_reports_differences() {
     let (source, target) = (Site::start("v1ttl", "pd.split-keys = [\"b\"]"), Site::start("v2", ""));
     source.run("data import -", "key,value,ttl\na,1,1h\nb,2\nc,3\n", 0);
@@ -185,6 +201,7 @@ async fn migrate_resumes_at_its_snapshot_and_compares_with_the_current_source() 
     target.cluster.nodes[0].kill();
     target.cluster.start_all();
     assert_eq!(target.must("job")[0]["state"], "unfinished");
+    target.must_fail("data export", 2, "is unfinished");
     let summary = rows(&target.run(&migrate, "", 1)).remove(0);
     assert_eq!(summary["differences"], 1);
     assert_eq!(summary["snapshot_ts"], held.0);
@@ -193,7 +210,7 @@ async fn migrate_resumes_at_its_snapshot_and_compares_with_the_current_source() 
         "{summary}"
     );
     assert_eq!(summary["target_pairs"], 602);
-    assert_eq!(target.must("data export --txn --prefix y")[0]["value"], "old");
+    assert_eq!(target.must("get y")[0]["value"], "old");
     assert!(!path.exists());
     target.must(&format!("{migrate} --yes"));
     assert_eq!(target.must("job")[0]["state"], "succeeded");

@@ -32,14 +32,31 @@ async fn forward(listener: TcpListener, entry: SocketAddr, delivered: Arc<Atomic
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "it depends on time; `cargo xtask cluster entry` runs it"]
-async fn a_large_value_crosses_once_in_each_direction() {
+/// Returns a server, the address of a slow link to it, and the bytes that have crossed that link.
+async fn slow_site() -> (Cluster, String, Arc<AtomicUsize>) {
     let (entry, delivered) = (free_ports(1)[0], Arc::new(AtomicUsize::new(0)));
-    let _cluster = Cluster::one(&["--entry-addr", &entry.to_string()]);
+    let cluster = Cluster::one(&["--entry-addr", &entry.to_string()]);
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
     tokio::spawn(forward(listener, entry, delivered.clone()));
+    (cluster, address, delivered)
+}
+
+/// The value fits into the socket's buffer, and needs three default deadlines to leave it.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "it depends on time; `cargo xtask cluster entry` runs it"]
+async fn a_steady_upload_outlasts_the_deadline() {
+    let (_cluster, address, _) = slow_site().await;
+    let db = client::open(&address)
+        .await
+        .unwrap();
+    db.put("large", vec![7; 3 * VALUE_BYTES]).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "it depends on time; `cargo xtask cluster entry` runs it"]
+async fn a_large_value_crosses_once_in_each_direction() {
+    let (_cluster, address, delivered) = slow_site().await;
     let client = connect_ferrite(&[address], &Api::V1).await;
     write(&client, "the region has a leader").await.unwrap();
 
