@@ -13,8 +13,27 @@ from .codec import Key, Value
 from .errors import CheckFailedError
 from .forks import PerProcess
 from .leases import Lock, acquire
-from .options import ClientOptions, Endpoints, ReadFrom, RunOptions, TransactionOptions, WatchOptions, as_text, connection
-from .results import Applied, Change, ChangeBatch, Entry, EntryFields, Outcome, V, decode_entry, decode_value
+from .options import (
+    ClientOptions,
+    Endpoints,
+    ReadFrom,
+    RunOptions,
+    TransactionOptions,
+    WatchOptions,
+    as_text,
+    connection,
+)
+from .results import (
+    Applied,
+    Change,
+    ChangeBatch,
+    Entry,
+    EntryFields,
+    Outcome,
+    V,
+    decode_entry,
+    decode_value,
+)
 from .runs import start_run
 from .transaction import Transaction, run_attempts
 from .views import Reader, Scan, Snapshot, StaleReader, wait

@@ -13,8 +13,25 @@ from ..codec import Key, Value
 from ..errors import CheckFailedError
 from ..leases import AwaitedLock as Lock
 from ..leases import acquire
-from ..options import ClientOptions, Endpoints, ReadFrom, RunOptions, TransactionOptions, WatchOptions, as_text, connection
-from ..results import Applied, Entry, EntryFields, Outcome, V, decode_entry, decode_value
+from ..options import (
+    ClientOptions,
+    Endpoints,
+    ReadFrom,
+    RunOptions,
+    TransactionOptions,
+    WatchOptions,
+    as_text,
+    connection,
+)
+from ..results import (
+    Applied,
+    Entry,
+    EntryFields,
+    Outcome,
+    V,
+    decode_entry,
+    decode_value,
+)
 from ..runs import start_run
 from ..watch import AwaitedWatch as Watch
 from ..watch import start_watch

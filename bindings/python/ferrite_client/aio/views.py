@@ -10,7 +10,15 @@ from typing import Any, Generic, Self, TypeVar, cast
 from .. import _native, codec
 from ..calls import Call, Pages
 from ..codec import Key
-from ..results import Entry, EntryFields, V, decode_entries, decode_entry, decode_value, decode_values
+from ..results import (
+    Entry,
+    EntryFields,
+    V,
+    decode_entries,
+    decode_entry,
+    decode_value,
+    decode_values,
+)
 
 T = TypeVar("T")
 Method = TypeVar("Method", bound=Callable[..., Coroutine[Any, Any, Any]])

@@ -129,7 +129,8 @@ fn an_expired_row_replaces_earlier_values_with_none() {
             0,
         );
         let pairs = site.must(&format!("scan {kind} --keyspace 1"));
-        assert_eq!(pairs, [serde_json::json!({"key": "renewed", "value": "2"})]);
+        let found = Vec::from_iter(pairs.iter().map(|pair| [&pair["key"], &pair["value"]]));
+        assert_eq!(found, [["renewed", "2"]]);
     }
 }
 

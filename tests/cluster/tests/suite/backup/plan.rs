@@ -84,10 +84,7 @@ async fn space_and_rules_are_checked_before_anything_is_deleted() {
         "free disk space",
     );
     clients.must_both_be(&[("live", "1")]).await;
-    assert_eq!(
-        column(&target, &["placement", "rule", "list"], "placement rule"),
-        ["pd/default"]
-    );
+    assert_eq!(column(&target, &["placement", "rule", "list"], "rule"), ["pd/default"]);
     assert!(column(&target, &["job"], "state").is_empty());
 }
 

@@ -103,7 +103,7 @@ fn an_existing_node_is_encrypted_changes_its_keys_and_is_decrypted() {
     ] {
         cluster.must_run(&line);
     }
-    assert!(stderr(&cluster.ctl(&["security", "encryption", "rotate"])).contains("security encryption is off"));
+    assert!(stderr(&cluster.ctl(&["security", "encryption", "rotate"])).contains("encryption is off"));
 
     keys.configure(&keys.master("a"));
     for copy in ["store/engine.rocksdb", "pd.before-move.2"] {

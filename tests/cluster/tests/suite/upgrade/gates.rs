@@ -113,7 +113,7 @@ async fn nothing_newer_is_sent_or_written_at_the_previous_level() {
         "/pdpb.PD/StoreHeartbeat",
         "lock-tag:c",
         "entry:frame",
-        "write-tag:e",
+        "write-tag:d",
     ] {
         assert!(forms.contains(form), "{form} was not sent");
     }

@@ -47,9 +47,7 @@ async fn slow_site() -> (Cluster, String, Arc<AtomicUsize>) {
 #[ignore = "it depends on time; `cargo xtask cluster entry` runs it"]
 async fn a_steady_upload_outlasts_the_deadline() {
     let (_cluster, address, _) = slow_site().await;
-    let db = client::open(&address)
-        .await
-        .unwrap();
+    let db = client::open(&address).await.unwrap();
     db.put("large", vec![7; 3 * VALUE_BYTES]).await.unwrap();
 }
 
