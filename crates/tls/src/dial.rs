@@ -244,12 +244,11 @@ impl Dialer {
     }
 
     fn watch(&self, tcp: TcpStream) -> Watchdog<Socket> {
-        // The kernel would accept megabytes at once, and an upload would then seem to stand still while they leave.
-        #[cfg(target_os = "linux")]
+        let socket = Socket(tcp);
         if self.traffic.is_some() {
-            let _best_effort = socket2::SockRef::from(&tcp).set_tcp_notsent_lowat(64 << 10);
+            socket.limit_unsent();
         }
-        Watchdog::new(Socket(tcp), self.liveness).counting(self.traffic.clone())
+        Watchdog::new(socket, self.liveness).counting(self.traffic.clone())
     }
 
     /// Like [`Dialer::connect_lazy`], for code that also runs under a simulator.

@@ -22,6 +22,15 @@ const SLICES_MAX: usize = 1024;
 
 pub(crate) struct Socket(pub TcpStream);
 
+impl Socket {
+    /// Makes the written bytes a measure of progress. The kernel would otherwise accept megabytes at once, and an upload would seem
+    /// to stand still while they leave.
+    pub fn limit_unsent(&self) {
+        #[cfg(target_os = "linux")]
+        let _best_effort = socket2::SockRef::from(&self.0).set_tcp_notsent_lowat(64 << 10);
+    }
+}
+
 impl AsyncRead for Socket {
     fn poll_read(mut self: Pin<&mut Self>, context: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         Pin::new(&mut self.0).poll_read(context, buffer)

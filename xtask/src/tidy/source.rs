@@ -94,8 +94,9 @@ const LINUX_NAMES: &[&str] = &[
 /// Where the server's crates may use [`LINUX_NAMES`].
 const PLATFORM_CODE: &[&str] = &[
     "crates/platform/",
-    // It is published with the client, so it cannot depend on `platform`.
+    // These are published with the client, so they cannot depend on `platform`.
     "crates/base/",
+    "crates/tls/src/socket.rs",
     // These choose the libraries of the Linux path.
     "crates/storage/src/disk_reads",
     "crates/ferrite/src/main.rs",
