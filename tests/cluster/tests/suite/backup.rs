@@ -137,7 +137,12 @@ impl Background {
 
     fn must_succeed(mut self) -> Value {
         assert!(self.0.wait().unwrap().success());
-        serde_json::from_reader(self.0.stdout.take().unwrap()).unwrap()
+        self.summary()
+    }
+
+    /// Reads the output to its end.
+    fn summary(&mut self) -> Value {
+        test_cluster::row(&std::io::read_to_string(self.0.stdout.take().unwrap()).unwrap())
     }
 }
 

@@ -49,12 +49,10 @@ async fn backups_files_and_standbys_carry_expiries() {
     must_succeed(&target, &["restore", "--from", &full]);
     assert_eq!(copy.expiries().await, expected);
 
-    // A file has the remaining time, which counts from the import.
     must_succeed(&source, &["data", "export", &file, "--txn"]);
     copy.commit(&[("later", None)]).await;
     must_succeed(&target, &["data", "import", &file, "--txn"]);
-    let imported = copy.expiries().await[0].1.unwrap();
-    assert!((LATER..LATER + 600_000).contains(&imported), "{imported}");
+    assert_eq!(copy.expiries().await, expected);
 
     // The copy finds an equal value with another expiry.
     copy.put_until("later", LATER - 1).await;
@@ -63,6 +61,6 @@ async fn backups_files_and_standbys_carry_expiries() {
     primary.put_until("new", LATER + 1).await;
     primary.put_until("exact", LATER + 2).await;
     must_stop(follower);
-    must_succeed(&target, &["standby", "promote", "--yes"]);
+    must_succeed(&target, &["standby", "promote", "--force", "--yes"]);
     assert_eq!(copy.expiries().await, primary.expiries().await);
 }

@@ -80,9 +80,11 @@ async fn a_migration_from_api_v2_asks_for_the_source_keyspace() {
     let cluster = Cluster::one(&["--api-version", "v2"]);
     must_succeed(&cluster, &["keyspace", "create", "shop"]);
     let from = cluster.endpoints().join(",");
-    let args = ["standby", "follow", "--from", &from, "--keyspace", "shop", "--txn"];
-    for count in 5..=args.len() {
-        must_fail(&cluster, &args[..count], 2, "name its keyspace with --from-keyspace");
+    for command in [["data", "migrate"], ["standby", "follow"]] {
+        for kind in ["--raw", "--txn"] {
+            let args = [&command[..], &["--from", &from, "--keyspace", "shop", kind]].concat();
+            must_fail(&cluster, &args, 2, "name its keyspace with --from-keyspace");
+        }
     }
 }
 

@@ -43,5 +43,5 @@ async fn a_client_runs_a_standby_but_cannot_promote_flash_back_or_back_up() {
     must_stop(follower);
     must_be_denied(&["standby", "promote", "--yes"]);
     assert_eq!(jobs()[0]["kind"], "standby");
-    must_succeed(&target, &[&["standby", "promote", "--yes"][..], &db].concat());
+    must_succeed(&target, &[&["standby", "promote", "--force", "--yes"][..], &db].concat());
 }

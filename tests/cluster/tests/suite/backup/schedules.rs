@@ -243,7 +243,7 @@ fn a_promotion_ends_the_schedule_of_its_standby() {
     wait_for_row(&target, "backup schedule", |row| row["state"] == "ok");
     must_fail(&target, &words(&catch_up), 2, "pass --yes");
     must_fail(&target, &words("standby start mistyped"), 2, "already follows source east");
-    wait_for_row(&target, "standby promote --yes", |_| true);
+    wait_for_row(&target, "standby promote --force --yes", |_| true);
     assert_eq!(ctl(&target, "backup schedule"), Value::Null);
     for line in ["get key --raw", "get key"] {
         assert_eq!(ctl(&target, line)["value"], "followed");

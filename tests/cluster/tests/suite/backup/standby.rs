@@ -119,7 +119,7 @@ async fn a_standby_follows_a_flashback_and_a_restore_and_is_promoted_once() {
         test_cluster::rows(&run(&target, &["standby", "promote"], 2))[0]["keys_to_undo"],
         3
     );
-    let promoted = must_succeed(&target, &["standby", "promote", "--yes"]);
+    let promoted = must_succeed(&target, &["standby", "promote", "--force", "--yes"]);
     assert_eq!(
         (&promoted["source_ts"], &promoted["undone_keys"]),
         (&stopped["source_ts"], &3.into())
@@ -172,7 +172,7 @@ async fn a_raw_standby_keeps_ttls_and_copies_again_after_the_source_has_collecte
     let follower = follow_source(&target, &source, &args);
     must_catch_up(STANDBY, &standby, &primary).await;
     must_stop(follower);
-    must_succeed(&target, &["standby", "promote", "--yes"]);
+    must_succeed(&target, &["standby", "promote", "--force", "--yes"]);
     assert_eq!(standby.raw_pairs().await, pairs(&[("a", "2"), ("e", "2"), ("f", "3")]));
 }
 
@@ -211,5 +211,5 @@ async fn promote_and_forget_stay_within_the_given_keyspace() {
         2,
         "differs from --keyspace",
     );
-    must_succeed(&cluster, &["standby", "promote", "--keyspace", "blog", "--yes"]);
+    must_succeed(&cluster, &["standby", "promote", "--force", "--keyspace", "blog", "--yes"]);
 }

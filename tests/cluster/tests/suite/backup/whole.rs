@@ -299,7 +299,7 @@ async fn a_backup_leaves_out_only_the_tenant_that_is_restored_after_its_snapshot
     must_succeed(&cluster, &["restore", "--from", &small, "--yes"]);
 
     assert_eq!(backup.0.wait().unwrap().code(), Some(1));
-    let summary: Value = serde_json::from_reader(backup.0.stdout.take().unwrap()).unwrap();
+    let summary = backup.summary();
     assert_eq!(summary["incomplete_keyspaces"], serde_json::json!(["small"]));
     for (name, tenant) in tenants {
         let args = ["restore", "--from", &all, "--keyspace", name, "--yes"];

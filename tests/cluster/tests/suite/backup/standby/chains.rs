@@ -32,7 +32,7 @@ async fn a_chain_passes_on_only_recovery_points_and_cannot_be_closed() {
     as_follower(&second).await.commit(&[("a", Some("half"))]).await;
     export_must_fail(&second, &["--txn"], "pass --stale");
     must_stop(of_second);
-    must_succeed(&third, &["standby", "promote", "--yes"]);
+    must_succeed(&third, &["standby", "promote", "--force", "--yes"]);
     assert_eq!(last.txn_pairs().await, pairs(&[("a", "new"), ("b", "new")]));
 
     let (backups, from) = (Backups::new(), second.endpoints().join(","));

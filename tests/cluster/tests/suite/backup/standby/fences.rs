@@ -74,7 +74,10 @@ async fn a_fence_without_a_job_is_taken_over_or_lifted_only_on_request() {
     must_fail(&target, &["standby", "promote", "--as-is"], 2, "pass --yes");
     assert_eq!(rejections(&standby, "b").await, [None, Some(ErrorCode::Fenced)]);
 
-    assert_eq!(column(&target, &["standby", "promote", "--as-is", "--yes"], "data"), ["txn"]);
+    assert_eq!(
+        column(&target, &["standby", "promote", "--as-is", "--force", "--yes"], "data"),
+        ["txn"]
+    );
     standby.commit(&[("b", Some("3"))]).await;
     assert_eq!(standby.txn_pairs().await, pairs(&[("a", "2"), ("b", "3")]));
     must_fail(

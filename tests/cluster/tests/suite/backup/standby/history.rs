@@ -112,7 +112,7 @@ async fn an_unsafe_recovery_of_either_cluster_is_repaired_by_copying() {
     for follower in followers {
         must_stop(follower);
     }
-    must_succeed(&target, &["standby", "promote", "--yes"]);
+    must_succeed(&target, &["standby", "promote", "--force", "--yes"]);
     standby.must_both_be(&[("a", "1")]).await;
 }
 
@@ -146,7 +146,7 @@ async fn a_follower_of_tikv_compares_the_data_when_it_stops() {
     as_follower(&target).await.commit(&[("deleted", Some("kept"))]).await;
     rustix::process::kill_process(Pid::from_child(&follower.0), Signal::TERM).unwrap();
     assert_eq!(follower.0.wait().unwrap().code(), Some(1));
-    let summary: Value = serde_json::from_reader(follower.0.stdout.take().unwrap()).unwrap();
+    let summary = follower.summary();
     assert!(summary["caught_up"] == false && summary["differences"] == 1, "{summary}");
     must_fail(&target, &["standby", "promote", "--yes"], 2, "no complete copy");
 
@@ -155,6 +155,9 @@ async fn a_follower_of_tikv_compares_the_data_when_it_stops() {
     assert_eq!(must_stop(follower)["differences"], 0);
     endpoint.abort();
     drop(source);
-    assert_eq!(must_succeed(&target, &["standby", "promote", "--yes"])["compared"], true);
+    assert_eq!(
+        must_succeed(&target, &["standby", "promote", "--force", "--yes"])["compared"],
+        true
+    );
     assert_eq!(standby.txn_pairs().await, pairs(&[("a", "1")]));
 }
