@@ -66,6 +66,8 @@ async fn connect(cluster: &Cluster) -> (RawClient, TxnClient) {
     let options = ClientOptions {
         api: Api::V1,
         deadline: TIMEOUT,
+        // Each key has one writer, which must outlast the restarts.
+        retry_undetermined: true,
         ..ClientOptions::default()
     };
     let raw = RawClient::connect(&cluster.endpoints(), options.clone()).await.unwrap();

@@ -80,7 +80,7 @@ async fn a_standby_follows_a_flashback_and_a_restore_and_is_promoted_once() {
     assert_eq!(as_follower(&target).await.txn_pairs().await, primary.txn_pairs().await);
     must_report(&target, "job_running", STANDBY).await;
     must_fail(&target, &standby_args("follow", &from, &["--txn"]), 2, "is running");
-    must_fail(&target, &["standby", "promote", "--yes"], 2, "still following");
+    must_fail(&target, &["standby", "promote", "--force", "--yes"], 2, "still following");
     must_succeed(&target, &standby_args("compare", &from, &["--txn"]));
     must_stop(follower);
 

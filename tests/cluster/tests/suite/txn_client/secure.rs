@@ -63,6 +63,8 @@ impl Secure {
         let options = ClientOptions {
             tls,
             deadline,
+            // Each key has one writer, which must outlast the kill of a store.
+            retry_undetermined: true,
             ..ClientOptions::default()
         };
         RawClient::connect(&self.cluster.endpoints(), options).await

@@ -64,7 +64,7 @@ async fn nothing_copies_an_unfinished_restore_whether_or_not_it_records_a_break(
                 restorer.commit(&[("a", None)]).await;
                 let deleted = primary.txn.timestamp().await?;
                 export_must_fail(&source, &["--txn"], "is unfinished");
-                export_must_fail(&source, &[], "is unfinished");
+                export_must_fail(&source, &["--raw"], "is unfinished");
                 // The second wait outlasts the confirmation of a point.
                 must_read_feed(&standby, &primary).await;
                 let jobs = must_read_feed(&standby, &primary).await;
@@ -104,9 +104,9 @@ async fn an_unsafe_recovery_of_either_cluster_is_repaired_by_copying() {
     }
 
     diverge_and_recover(&standby).await;
-    must_fail(&target, &["standby", "promote", "--yes"], 2, "an unsafe recovery");
+    must_fail(&target, &["standby", "promote", "--force", "--yes"], 2, "an unsafe recovery");
     export_must_fail(&target, &["--txn"], "an unsafe recovery");
-    export_must_fail(&target, &[], "an unsafe recovery");
+    export_must_fail(&target, &["--raw"], "an unsafe recovery");
     let followers = follow_both(&target, &source);
     must_both_catch_up(&standby, &primary).await;
     for follower in followers {
@@ -155,9 +155,6 @@ async fn a_follower_of_tikv_compares_the_data_when_it_stops() {
     assert_eq!(must_stop(follower)["differences"], 0);
     endpoint.abort();
     drop(source);
-    assert_eq!(
-        must_succeed(&target, &["standby", "promote", "--force", "--yes"])["compared"],
-        true
-    );
+    assert_eq!(must_succeed(&target, &["standby", "promote", "--yes"])["compared"], true);
     assert_eq!(standby.txn_pairs().await, pairs(&[("a", "1")]));
 }
