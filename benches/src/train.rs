@@ -37,6 +37,8 @@ const RARE_RPCS: &[&str] = &[
     "kv_delete_range",
     "kv_flashback_to_version",
     "kv_prepare_flashback_to_version",
+    // It is sent, but its waits are not in the metric.
+    "kv_wait_lease",
     "mvcc_get_by_key",
     "mvcc_get_by_start_ts",
     "physical_scan_lock",

@@ -12,6 +12,8 @@ info:
     never takes effect. In every other case the outcome is unknown: after `undetermined`, a broken connection or a proxy's error.
     To be able to learn the outcome in all these cases, send the write with a token from `token`.
 
+    The path `/multiplex` serves the same operations in a binary encoding, for client libraries. This file does not describe it.
+
     Unknown fields in a request are errors. Later releases may add fields, events and error codes to responses.
 servers:
   - url: /kv/v1
@@ -36,7 +38,9 @@ paths:
                 key: {$ref: "#/components/schemas/Bytes"}
                 ts: {$ref: "#/components/schemas/ReadTimestamp"}
                 stale_snapshot: {$ref: "#/components/schemas/StaleSnapshot"}
-              not: {required: [ts, stale_snapshot]}
+                run: {$ref: "#/components/schemas/Run"}
+              not: &two_moments
+                anyOf: [{required: [ts, stale_snapshot]}, {required: [ts, run]}, {required: [stale_snapshot, run]}]
       responses:
         "200":
           description: The key's entry, which is null if the key is absent.
@@ -48,6 +52,7 @@ paths:
                 properties:
                   ts: {$ref: "#/components/schemas/Timestamp"}
                   entry: {oneOf: [{$ref: "#/components/schemas/Entry"}, {type: "null"}]}
+                  needs_end: {$ref: "#/components/schemas/NeedsEnd"}
         default: {$ref: "#/components/responses/Error"}
   /batch-get:
     parameters: *parameters
@@ -67,7 +72,8 @@ paths:
                 keys: {type: array, maxItems: 2000000, items: {$ref: "#/components/schemas/Bytes"}}
                 ts: {$ref: "#/components/schemas/ReadTimestamp"}
                 stale_snapshot: {$ref: "#/components/schemas/StaleSnapshot"}
-              not: {required: [ts, stale_snapshot]}
+                run: {$ref: "#/components/schemas/Run"}
+              not: *two_moments
       responses:
         "200":
           description: The entries that exist, in key order. If they exceed 16 MiB, the request fails with `too_large`.
@@ -79,6 +85,7 @@ paths:
                 properties:
                   ts: {$ref: "#/components/schemas/Timestamp"}
                   entries: {type: array, items: {$ref: "#/components/schemas/Entry"}}
+                  needs_end: {$ref: "#/components/schemas/NeedsEnd"}
         default: {$ref: "#/components/responses/Error"}
   /scan:
     parameters: *parameters
@@ -107,30 +114,53 @@ paths:
                 keys_only: {type: boolean, default: false, description: Leaves the values empty.}
                 ts: {$ref: "#/components/schemas/ReadTimestamp"}
                 stale_snapshot: {$ref: "#/components/schemas/StaleSnapshot"}
-              not: {required: [ts, stale_snapshot]}
+                run: {$ref: "#/components/schemas/Run"}
+              not: *two_moments
       responses:
         "200":
           description: A page, which ends after `limit` entries or once it has 1 MiB.
           content:
             application/json:
-              schema:
-                type: object
-                required: [ts, entries, next]
-                properties:
-                  ts: {$ref: "#/components/schemas/Timestamp"}
-                  entries: {type: array, items: {$ref: "#/components/schemas/Entry"}}
-                  next:
-                    description: The request for the next page, which may turn out empty. Null at the end of the range.
-                    type: [object, "null"]
-                    required: [start, end, limit, reverse, keys_only]
-                    properties:
-                      start: {$ref: "#/components/schemas/Bytes"}
-                      end: {$ref: "#/components/schemas/Bytes"}
-                      limit: {type: integer}
-                      reverse: {type: boolean}
-                      keys_only: {type: boolean}
-                      ts: {$ref: "#/components/schemas/Timestamp"}
-                      stale_snapshot: {$ref: "#/components/schemas/StaleSnapshot"}
+              schema: {$ref: "#/components/schemas/Page"}
+        default: {$ref: "#/components/responses/Error"}
+  /scan-all:
+    parameters: *parameters
+    post:
+      operationId: scanAll
+      summary: Stream all pages of a range
+      description: The range is given as in `Span`. `timeout_ms` limits each page.
+      requestBody:
+        required: true
+        content:
+          application/json:
+            example: {prefix: user/}
+            schema:
+              type: object
+              additionalProperties: false
+              dependentSchemas: *one_span
+              properties:
+                key: {$ref: "#/components/schemas/Bytes"}
+                prefix: {$ref: "#/components/schemas/Bytes"}
+                start: {$ref: "#/components/schemas/Bytes"}
+                end: {$ref: "#/components/schemas/Bytes"}
+                limit: {type: integer, format: int64, minimum: 1, maximum: 9007199254740991, description: Counts all pages.}
+                reverse: {type: boolean, default: false}
+                keys_only: {type: boolean, default: false, description: Leaves the values empty.}
+                ts: {$ref: "#/components/schemas/ReadTimestamp"}
+                stale_snapshot: {$ref: "#/components/schemas/StaleSnapshot"}
+                run: {$ref: "#/components/schemas/Run"}
+              not: *two_moments
+      responses:
+        "200":
+          description: |
+            Server-sent events, each with one line of JSON as its data:
+
+            - `page` has a `Page`. The scan is complete only once a page has no `next`. If the stream ends before that, send the last
+              `next` to this operation.
+            - `error` has an `Error`, and ends the stream.
+          content:
+            text/event-stream:
+              schema: {type: string}
         default: {$ref: "#/components/responses/Error"}
   /put:
     parameters: *parameters
@@ -217,11 +247,33 @@ paths:
               required: [ts, reads]
               properties:
                 ts: {$ref: "#/components/schemas/Timestamp"}
-                reads: {type: array, maxItems: 2000000, items: {$ref: "#/components/schemas/Span"}}
+                reads:
+                  type: array
+                  maxItems: 2000000
+                  items:
+                    description: A `Span`. Of a scan, name only the part that you have read.
+                    type: object
+                    additionalProperties: false
+                    dependentSchemas: *one_span
+                    properties:
+                      key: {$ref: "#/components/schemas/Bytes"}
+                      prefix: {$ref: "#/components/schemas/Bytes"}
+                      start: {$ref: "#/components/schemas/Bytes"}
+                      end: {$ref: "#/components/schemas/Bytes"}
+                      reverse_of:
+                        $ref: "#/components/schemas/Span"
+                        description: The whole range of a reverse scan. It only selects the turn of a run.
                 checks: {$ref: "#/components/schemas/Checks"}
                 mutations: {$ref: "#/components/schemas/Mutations"}
                 token: {$ref: "#/components/schemas/Token"}
-                hold: {type: string, description: From the operation `hold`. It serves as the token.}
+                run: {$ref: "#/components/schemas/Run"}
+                took_ms:
+                  description: The time since the attempt's first read. A slow run gets a longer turn.
+                  type: integer
+                  minimum: 0
+                  maximum: 3600000
+                hold: {type: string, description: From the run's last conflict. It serves as the token.}
+              dependentRequired: {took_ms: [run], hold: [run]}
               not: {required: [token, hold]}
       responses: *written
   /token:
@@ -284,14 +336,12 @@ paths:
                   outcome: {type: string, enum: [committed, rolled_back, too_old]}
                   commit_ts: {$ref: "#/components/schemas/Timestamp"}
         default: {$ref: "#/components/responses/Error"}
-  /turn:
+  /end-run:
     parameters: *parameters
     post:
-      operationId: turn
-      summary: Wait for a turn among the transactions that compete for a key
-      description: >-
-        Waits for up to half a second. A turn blocks no read or write, and only orders the callers that ask for it. For the head of
-        a range, name the start of the range.
+      operationId: endRun
+      summary: End a run without a commit
+      description: Passes its turn on, and releases its locks. Otherwise they expire within 10 seconds.
       requestBody:
         required: true
         content:
@@ -299,81 +349,50 @@ paths:
             schema:
               type: object
               additionalProperties: false
-              required: [key]
+              required: [run]
               properties:
-                key: {$ref: "#/components/schemas/Bytes"}
-                ticket: {$ref: "#/components/schemas/Timestamp"}
-                term_ms:
-                  type: integer
-                  minimum: 0
-                  maximum: 10000
-                  default: 1000
-                  description: When the turn ends by itself. With 0, the request does not wait, and shows whether the turn is taken.
+                run: {$ref: "#/components/schemas/Run"}
       responses:
         "200":
-          description: Unless the turn is granted, repeat the request with the ticket, which keeps your place in the queue.
-          content:
-            application/json:
-              schema:
-                type: object
-                required: [ticket, granted, waited]
-                properties:
-                  ticket: {$ref: "#/components/schemas/Timestamp"}
-                  granted: {type: boolean}
-                  waited: {type: boolean, description: False if the turn was free at the first request.}
-        default: {$ref: "#/components/responses/Error"}
-  /end-turn:
-    parameters: *parameters
-    post:
-      operationId: endTurn
-      summary: Pass a turn on
-      requestBody:
-        required: true
-        content:
-          application/json:
-            schema:
-              type: object
-              additionalProperties: false
-              required: [key, ticket]
-              properties:
-                key: {$ref: "#/components/schemas/Bytes"}
-                ticket: {$ref: "#/components/schemas/Timestamp"}
-      responses:
-        "200":
-          description: The ticket no longer has the turn. The request is safe to repeat.
+          description: The node no longer has the run. The request is safe to repeat.
           content:
             application/json:
               schema: {type: object}
         default: {$ref: "#/components/responses/Error"}
-  /hold:
+  /await-lock:
     parameters: *parameters
     post:
-      operationId: hold
-      summary: Lock the keys on which a transaction keeps losing, before its next attempt reads them
+      operationId: awaitLock
+      summary: Wait in line until the key of a lock is free
       description: |
-        Other writers of the keys wait until a `commit` with the hold, an `outcome` with the hold as its token, or the end of the
-        term. Send that request to the same node. If a node does not have the hold, a commit with it is `undetermined`.
+        Waiters are served in order of their tickets. This does not acquire the lock: within a second, `apply` a batch that checks
+        that the key is absent, and puts `lease:ID:VALUE` with a TTL. `timeout_ms` does not include the wait.
       requestBody:
         required: true
         content:
           application/json:
+            example: {key: lock/report, wait_ms: 60000}
             schema:
               type: object
               additionalProperties: false
-              required: [keys]
+              required: [key, wait_ms]
               properties:
-                keys: {type: array, minItems: 1, maxItems: 256, items: {$ref: "#/components/schemas/Bytes"}}
-                term_ms: {type: integer, minimum: 0, maximum: 10000, default: 1000}
+                key: {$ref: "#/components/schemas/Bytes"}
+                ticket: {$ref: "#/components/schemas/Timestamp", description: From an earlier response. It keeps your place.}
+                wait_ms: {type: integer, minimum: 0, maximum: 300000}
       responses:
         "200":
-          description: The keys are locked.
+          description: The key is free for this caller, or the time has passed.
           content:
             application/json:
               schema:
                 type: object
-                required: [hold]
+                required: [id, ticket]
                 properties:
-                  hold: {type: string}
+                  id:
+                    description: For the record. No other request gets it. Null if the time has passed.
+                    oneOf: [{$ref: "#/components/schemas/Timestamp"}, {type: "null"}]
+                  ticket: {oneOf: [{$ref: "#/components/schemas/Timestamp"}, {type: "null"}]}
         default: {$ref: "#/components/responses/Error"}
   /timestamp:
     parameters: *parameters
@@ -411,7 +430,7 @@ paths:
             schema: {$ref: "#/components/schemas/Span"}
       responses:
         "200":
-          description: A snapshot for `get`, `batch-get` and `scan`.
+          description: A snapshot for any read.
           content:
             application/json:
               schema:
@@ -538,6 +557,37 @@ components:
     StaleSnapshot:
       description: From the operation `stale-snapshot`, instead of `ts`. A read of other keys or of another cluster is refused.
       type: string
+    Run:
+      description: |
+        A random number that names all attempts of one transaction. Send it with the first read and the commit of each attempt, to
+        the same node. Transactions that compete for a key then take turns: the node delays those requests while another has the turn.
+      type: integer
+      format: int64
+      minimum: 1
+      maximum: 9007199254740991
+    NeedsEnd:
+      description: True if the node keeps a turn or locks for the run. Unless the attempt ends with `commit`, send `end-run`.
+      type: boolean
+      default: false
+    Page:
+      type: object
+      required: [ts, entries, next]
+      properties:
+        ts: {$ref: "#/components/schemas/Timestamp"}
+        entries: {type: array, items: {$ref: "#/components/schemas/Entry"}}
+        next:
+          description: The request for the rest, which may turn out empty. Null at the end.
+          type: [object, "null"]
+          required: [start, end, reverse, keys_only]
+          properties:
+            start: {$ref: "#/components/schemas/Bytes"}
+            end: {$ref: "#/components/schemas/Bytes"}
+            limit: {type: integer, format: int64}
+            reverse: {type: boolean}
+            keys_only: {type: boolean}
+            ts: {$ref: "#/components/schemas/Timestamp"}
+            stale_snapshot: {$ref: "#/components/schemas/StaleSnapshot"}
+        needs_end: {$ref: "#/components/schemas/NeedsEnd"}
     Token:
       description: From the operation `token`. It identifies one write for `outcome`, and must never be sent with a different one.
       type: string
@@ -693,6 +743,12 @@ components:
             retryable: {type: boolean, description: True for `unavailable` and `conflict`.}
             field: {type: string, description: "The part of the request that is wrong, such as `mutations[2].ttl_ms`."}
             key: {$ref: "#/components/schemas/Bytes", description: The key of a conflict.}
+            in_turn: {type: boolean, default: false, description: "After a conflict: the run has the turn, so repeat it at once."}
+            hold:
+              description: |
+                After a conflict: the node has locked the keys on which the run keeps losing. Send it with the next `commit`, to the
+                same node. If a node does not have the hold, that commit is `undetermined`.
+              type: string
             index: {type: integer, description: The position of the first check that failed.}
             current:
               description: What the key of the failed check held, or null if it was absent.

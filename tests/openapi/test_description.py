@@ -19,8 +19,8 @@ from schemathesis import GenerationMode
 
 EXAMPLES = int(os.environ.get("FERRITE_OPENAPI_EXAMPLES", "10"))
 TIMEOUT = 60
-OPERATIONS = ["get", "batch-get", "scan", "put", "delete", "apply", "commit", "token", "outcome"]
-OPERATIONS += ["turn", "end-turn", "hold", "timestamp", "stale-snapshot", "watch"]
+OPERATIONS = ["get", "batch-get", "scan", "scan-all", "put", "delete", "apply", "commit", "token", "outcome"]
+OPERATIONS += ["end-run", "await-lock", "timestamp", "stale-snapshot", "watch"]
 # What the data can make of a well-formed request, such as a timestamp that was never issued.
 OUTCOMES = {"check_failed", "conflict", "too_old", "refused"}
 # A schema cannot express a token's checksum, or the range of a number in a string.
@@ -51,12 +51,12 @@ class Server:
         return response.json()
 
     def events(self, response: requests.Response) -> Iterator[Any]:
-        """Yields the data of a watch's events after checking their form."""
+        """Yields the data of a stream's events after checking their form."""
         assert response.headers["Content-Type"] == "text/event-stream"
         for line in response.iter_lines(chunk_size=None):
             field, _, value = line.decode().partition(": ")
             if field == "event":
-                reference = "#/components/schemas/" + {"changes": "ChangeBatch", "error": "Error"}[value]
+                reference = "#/components/schemas/" + {"changes": "ChangeBatch", "page": "Page", "error": "Error"}[value]
             elif field == "data":
                 data = json.loads(value)
                 jsonschema_rs.validate({"$ref": reference, "components": self.schema.raw_schema["components"]}, data)
@@ -94,7 +94,7 @@ def test_wide_integers_have_a_format(server: Server) -> None:
     """Generated clients in Go and Java have only 32 bits for any other."""
     integers = [(name, schema) for name, schema in schemas(server.schema.raw_schema) if schema.get("type") == "integer"]
     wide = [(name, schema) for name, schema in integers if schema.get("maximum", 2**63) >= 2**31]
-    assert {name for name, schema in wide if schema.get("format") != "int64"} == {"limit", "index"}
+    assert {name for name, schema in wide if schema.get("format") != "int64"} == {"index"}
 
 
 @pytest.mark.parametrize("mode", list(GenerationMode), ids=lambda mode: mode.value)
@@ -112,8 +112,11 @@ def test_drawn_requests(server: Server, name: str, mode: GenerationMode) -> None
         suppress_health_check=list(hypothesis.HealthCheck),
     )
     def check(case: schemathesis.Case) -> None:
+        if name == "await-lock" and mode == GenerationMode.POSITIVE:
+            # An earlier example may have got the lock's turn.
+            case.body["wait_ms"] %= 100
         with server.post(name, case.body) as response:
-            if name == "watch" and response.ok:
+            if name in {"watch", "scan-all"} and response.ok:
                 error = next(server.events(response)).get("error")
             else:
                 operation.validate_response(response)
@@ -131,6 +134,8 @@ def test_responses_that_drawn_requests_rarely_get(server: Server) -> None:
     before = server.call("put", {"key": key, "value": "1", "ttl_ms": 600_000})["commit_ts"]
     assert server.call("get", {"key": key})["entry"]["expires_at_ms"]
     assert server.call("scan", server.call("scan", {"prefix": "rare/", "limit": 1})["next"])["next"] is None
+    pages = server.events(server.post("scan-all", {"prefix": "rare/"}))
+    assert [entry["key"] for page in pages for entry in page["entries"]] == [key]
     stale = {"stale_snapshot": server.call("stale-snapshot", {"prefix": "rare/"})["stale_snapshot"]}
     assert server.call("scan", server.call("scan", {"prefix": "rare/", "limit": 1, **stale})["next"])["next"] is None
     foreign = "1." + stale["stale_snapshot"].partition(".")[2]

@@ -15,7 +15,7 @@ const CALLERS: u64 = 8;
 /// Written last, to end the watch. No other event has this character, so it is found wherever the stream is cut.
 const END: char = '!';
 /// The operations whose requests depend on each other's responses.
-const AROUND_A_WRITE: [&str; 3] = ["turn", "token", "end-turn"];
+const AROUND_A_WRITE: [&str; 3] = ["await-lock", "token", "end-run"];
 
 struct Connection<'a> {
     sender: SendRequest<String>,
@@ -62,20 +62,22 @@ impl<'a> Connection<'a> {
             for (operation, body) in requests(&format!("http/{caller}/"), round, &now["ts"]) {
                 self.call(operation, &body).await?;
             }
-            self.put_in_turn(&format!("http/{caller}/turn")).await?;
+            let scan = json!({ "prefix": format!("http/{caller}/") });
+            self.post("scan-all", &scan).await?.collect().await?;
+            self.put_with_token(&format!("http/{caller}/token")).await?;
         }
         Ok(())
     }
 
-    /// Writes as the Go client does after a conflict: in its turn, and with a commit token.
-    async fn put_in_turn(&mut self, key: &str) -> Result<()> {
-        let [turn, token, end_turn] = AROUND_A_WRITE;
-        let turn = self.call(turn, &json!({ "key": key })).await?;
+    /// Makes the requests with which the Go client surrounds a write.
+    async fn put_with_token(&mut self, key: &str) -> Result<()> {
+        let [await_lock, token, end_run] = AROUND_A_WRITE;
+        self.call(await_lock, &json!({ "key": format!("{key}/lock"), "wait_ms": 0 }))
+            .await?;
         let token = self.call(token, &json!({ "key": key })).await?;
         self.call("put", &json!({ "key": key, "value": "v", "token": token["token"] }))
             .await?;
-        let ended = self.call(end_turn, &json!({ "key": key, "ticket": turn["ticket"] })).await;
-        ended.map(drop)
+        self.call(end_run, &json!({ "run": 1 })).await.map(drop)
     }
 
     async fn call(&mut self, operation: &str, body: &Value) -> Result<Value> {
@@ -130,13 +132,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_operation_but_the_rare_outcome_and_hold_is_trained() {
+    fn every_operation_but_the_rare_outcome_is_trained() {
         let description = include_str!("../../../crates/http-api/openapi.yaml");
         let described = description
             .lines()
             .filter_map(|line| line.strip_prefix("  /")?.strip_suffix(':'));
         let mut known = BTreeSet::from(requests("", 0, &Value::Null).map(|(operation, _)| operation));
-        known.extend(["timestamp", "watch", "outcome", "hold"]);
+        known.extend(["timestamp", "watch", "outcome", "scan-all"]);
         known.extend(AROUND_A_WRITE);
         assert_eq!(BTreeSet::from_iter(described), known);
     }

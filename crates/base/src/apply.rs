@@ -3,9 +3,14 @@
 //! A store evaluates a batch whose keys share a region, and a client evaluates any other. Both use this module, so a result does
 //! not depend on where regions are split.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 
 use crate::Ts;
+
+/// A client uses a start timestamp that it has got in advance for at most this long (RFC 52).
+pub const SPARE_AGE_MAX: Duration = Duration::from_secs(60);
 
 /// What a check requires of a key.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -30,9 +30,18 @@ pub(crate) struct Call {
     broke: bool,
     /// True if the request needs a Ferrite store, because TiKV would misinterpret it.
     pub for_ferrite: bool,
-    /// True if the call keeps a lock alive. It then has a connection without large transfers.
-    pub is_urgent: bool,
+    pub lane: Lane,
     retries: u32,
+}
+
+/// Which of a store's connections a call uses.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Lane {
+    Ordinary,
+    /// It keeps a lock alive, so it must not wait behind large transfers.
+    Urgent,
+    /// The store may hold it for minutes, and reports a new leader itself.
+    Waiting,
 }
 
 /// State shared by all calls of a client: the counters, and jitter seeds that give each call different backoffs.
@@ -65,7 +74,7 @@ impl Call {
             sent: false,
             broke: false,
             for_ferrite: false,
-            is_urgent: false,
+            lane: Lane::Ordinary,
             retries: 0,
         }
     }
@@ -80,7 +89,7 @@ impl Call {
             sent: self.sent,
             broke: self.broke,
             for_ferrite: self.for_ferrite,
-            is_urgent: self.is_urgent,
+            lane: self.lane,
             retries: self.retries,
         }
     }
@@ -88,6 +97,11 @@ impl Call {
     /// Starts the deadline again, for work that has one per page.
     pub fn renew(&mut self) {
         self.retry.deadline = runtime::now() + self.given;
+    }
+
+    /// Makes the next request one that the store holds, and that may take `time`.
+    pub fn wait_up_to(&mut self, time: Duration) {
+        (self.lane, self.retry.deadline) = (Lane::Waiting, runtime::now() + time);
     }
 
     /// Starts the deadline again after a step of a large transfer.

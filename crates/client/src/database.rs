@@ -24,15 +24,14 @@ use std::time::Duration;
 use base::Ts;
 use base::secret::{hide, is_key_text};
 use bytes::Bytes;
-use futures::StreamExt;
-use futures::stream::{self, BoxStream};
+use futures::stream::BoxStream;
 
 pub use self::key::{Key, Keys};
 pub use self::run::Run;
 pub use self::snapshot::Snapshot;
 pub use self::transaction::Transaction;
 use crate::{
-    Applied, Check, ClientOptions, CommitToken, Committed, Entry, Error, Expiry, Hint, Isolation, Lease, LeaseOptions, Metrics,
+    Applied, Check, ClientOptions, CommitToken, Committed, Entry, Error, Expiry, Isolation, Lease, LeaseOptions, Metrics,
     Mutation, Outcome, Pair, Profile, ScanOptions, TxnClient, TxnOptions, Watch, WatchError, WatchOptions,
 };
 
@@ -42,7 +41,7 @@ pub struct Database {
     client: TxnClient,
 }
 
-/// The pairs of a range, which are read page by page. After an error with [`Hint::Retry`], polling it again resumes the scan.
+/// The pairs of a range, which are read page by page. After an error with [`Hint::Retry`](crate::Hint::Retry), polling it again resumes the scan.
 pub type Scan = BoxStream<'static, Result<Pair, Error>>;
 
 /// Connects to a cluster. `address` lists endpoints of PD or entry ports, separated by commas. It can instead be the path of a
@@ -79,17 +78,19 @@ impl From<TxnClient> for Database {
 impl Database {
     /// Returns the value of `key`, or `None` if there is none.
     pub async fn get(&self, key: impl Key) -> Result<Option<Bytes>, Error> {
-        self.snapshot().await?.get(key).await
+        self.client.present().get(key.into_key()).await
     }
 
     /// Like [`Database::get`], with the commit timestamp and the expiry.
     pub async fn get_entry(&self, key: impl Key) -> Result<Option<Entry>, Error> {
-        self.snapshot().await?.get_entry(key).await
+        self.client.get_entry(key.into_key()).await
     }
 
     /// Returns the values of `keys` at one moment, in the same order.
     pub async fn get_many(&self, keys: impl IntoIterator<Item = impl Key>) -> Result<Vec<Option<Bytes>>, Error> {
-        self.snapshot().await?.get_many(keys).await
+        let keys = Vec::from_iter(keys.into_iter().map(Key::into_key));
+        let pairs = self.client.present().batch_get(keys.iter().cloned()).await?;
+        Ok(snapshot::values_of(&keys, &pairs))
     }
 
     /// Streams the pairs of a prefix or a range in key order, as they were when the stream was first polled.
@@ -99,18 +100,7 @@ impl Database {
 
     /// Like [`Database::scan`], with a limit, in reverse or without values.
     pub fn scan_with(&self, keys: impl Keys, options: ScanOptions) -> Scan {
-        let attempts = stream::unfold(Some((self.clone(), keys.into_range())), move |state| async move {
-            let (db, range) = state?;
-            let snapshot = db.snapshot().await;
-            Some(match snapshot {
-                Ok(snapshot) => (snapshot.scan_with(range, options), None),
-                Err(error) => {
-                    let retry = (error.hint() == Hint::Retry).then_some((db, range));
-                    (stream::iter([Err(error)]).boxed(), retry)
-                }
-            })
-        });
-        attempts.flatten().boxed()
+        self.client.present().scan(keys.into_range(), options)
     }
 
     /// Sets `key`, and makes it permanent.

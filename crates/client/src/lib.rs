@@ -79,7 +79,7 @@ pub use txn::{
     Snapshot, Transaction, TxnClient, TxnOptions, ranges_to_scan,
 };
 #[doc(hidden)]
-pub use txn::{Hold, RecoveryPoint, TurnReply};
+pub use txn::{Place, Present, RecoveryPoint, RemoteCommit, RemoteRun};
 #[doc(hidden)]
-pub use watch::Break;
+pub use watch::{Break, WatchMemory};
 pub use watch::{Change, ChangeBatch, ChangeKind, Checkpoint, Watch, WatchError, WatchOptions};

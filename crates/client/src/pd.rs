@@ -12,7 +12,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use base::{ClusterLevel, KeyRange, RegionId, StoreId, Ts, runtime};
+use base::level::Gate;
+use base::{ClusterLevel, KeyRange, RegionId, SharedLevel, StoreId, Ts, runtime};
 use bytes::Bytes;
 use proto::{keyspacepb, metapb, pdpb};
 use tls::{ClientOptions as TlsOptions, Dialer};
@@ -38,7 +39,18 @@ pub struct Pd {
     tso: Tso,
     /// The highest timestamp that this client has received.
     newest: Arc<AtomicU64>,
+    level: Arc<KnownLevel>,
 }
+
+#[derive(Default)]
+struct KnownLevel {
+    level: SharedLevel,
+    /// When PD was last asked for it, as a [`MonoTime`](base::MonoTime).
+    asked_at: AtomicU64,
+}
+
+/// How often a client that meets a closed gate asks whether the upgrade has finished.
+const LEVEL_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 impl Pd {
     /// Discovers the leader through `endpoints` (`host:port` or `http://host:port`) and connects to it.
@@ -63,6 +75,7 @@ impl Pd {
             tso: Tso::new(shared.clone()),
             shared,
             newest: Arc::default(),
+            level: Arc::default(),
         };
         if !pd.is_tikv() {
             Box::pin(pd.check_floor(deadline.saturating_sub(runtime::now().since(started)))).await?;
@@ -76,6 +89,8 @@ impl Pd {
         let level = self
             .cluster_level_within(&mut Call::begin(timeout, &self.shared.jitter))
             .await?;
+        self.level.asked_at.store(runtime::now().0, Ordering::Relaxed);
+        self.level.level.raise(level);
         level
             .check_floor(format_args!("the cluster at {}", self.leader_url()))
             .map_err(|too_old| Error::refused(ErrorCode::LevelTooLow, too_old))
@@ -86,6 +101,25 @@ impl Pd {
     #[doc(hidden)]
     pub fn is_tikv(&self) -> bool {
         self.shared.is_tikv
+    }
+
+    /// Returns true if the cluster is known to support what is behind `gate`.
+    pub(crate) fn has(&self, gate: Gate) -> bool {
+        if self.level.level.get().has(gate) {
+            return true;
+        }
+        let (now, asked_at) = (runtime::now(), &self.level.asked_at);
+        let is_due = |last| (now.since(base::MonoTime(last)) >= LEVEL_CHECK_INTERVAL).then_some(now.0);
+        if !self.is_tikv() && asked_at.try_update(Ordering::Relaxed, Ordering::Relaxed, is_due).is_ok() {
+            let pd = self.clone();
+            runtime::spawn(async move { drop(pd.check_floor(pd.shared.deadline).await) });
+        }
+        false
+    }
+
+    /// Notes a timestamp that a store has got from PD for this client.
+    pub(crate) fn on_issued(&self, ts: Ts) {
+        self.newest.fetch_max(ts.0, Ordering::Relaxed);
     }
 
     /// Returns the cluster ID.
@@ -431,7 +465,7 @@ impl Pd {
             });
             match response {
                 Ok(Ok(ts)) => {
-                    self.newest.fetch_max(ts.0, Ordering::Relaxed);
+                    self.on_issued(ts);
                     return Ok(ts);
                 }
                 Ok(Err(error)) => call.pause(Cause::Unreachable, 0, error).await?,

@@ -396,13 +396,6 @@ impl RawClient {
         self.closer.close();
     }
 
-    /// Lets later watches of this client and its clones keep the changes that exceed their buffer in an encrypted temporary file.
-    /// A backlog is then fetched once instead of once per buffer. The file is in `TMPDIR`, and takes at most half of the free
-    /// space there.
-    pub fn spill_watches_to_disk(&self) {
-        self.watches.allow_spilling();
-    }
-
     /// For Ferrite's own tools: declares the watches of this client and its clones to be those of `follower`. Breaks in
     /// history then do not end them, so the caller must handle `Watch::breaks` after each batch.
     #[doc(hidden)]

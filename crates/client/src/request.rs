@@ -224,6 +224,7 @@ requests! {
     ScanLockRequest -> ScanLockResponse, read, kv_scan_lock, command ScanLock;
     ResolveLockRequest -> ResolveLockResponse, read, kv_resolve_lock, command ResolveLock;
     ApplyRequest -> ApplyResponse, commit, kv_apply, command Apply;
+    WaitLeaseRequest -> WaitLeaseResponse, read, kv_wait_lease, command WaitLease;
 }
 
 response!(RawGetResponse);
@@ -247,6 +248,7 @@ response!(CheckTxnStatusResponse, region error only);
 response!(ScanLockResponse, region error only);
 response!(ResolveLockResponse, region error only);
 response!(ApplyResponse, region error only);
+response!(WaitLeaseResponse, region error only);
 
 // For clients that check no other field of these responses, Ferrite repeats a rejection as a region error. A retry would not
 // help.

@@ -7,11 +7,15 @@ use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use ring::rand::{SecureRandom, SystemRandom};
 
 const BLOCK_BYTES: usize = 16 << 10;
+
+/// The size of all files with [`Limit::HalfOfFreeSpace`].
+static LIMITED_BYTES: AtomicU64 = AtomicU64::new(0);
 
 /// All methods that return an I/O error block.
 pub struct Scratch {
@@ -28,7 +32,7 @@ pub struct Scratch {
 /// How far a [`Scratch`] may grow.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Limit {
-    /// It leaves as much free space as it takes.
+    /// Together with the other such files of the process, it leaves as much free space as they take.
     HalfOfFreeSpace,
     None,
 }
@@ -42,6 +46,14 @@ pub struct Extent {
     reused: Vec<u64>,
     /// The following blocks.
     appended: std::ops::Range<u64>,
+}
+
+impl Drop for Scratch {
+    fn drop(&mut self) {
+        if self.limit == Limit::HalfOfFreeSpace {
+            LIMITED_BYTES.fetch_sub(self.end, Relaxed);
+        }
+    }
 }
 
 impl Scratch {
@@ -109,9 +121,9 @@ impl Scratch {
         let appended = self.end..self.end + ((blocks - reused) * BLOCK_BYTES) as u64;
         if self.limit == Limit::HalfOfFreeSpace && !appended.is_empty() {
             let space = rustix::fs::fstatvfs(&self.file)?;
-            if appended.end > space.f_bavail.saturating_mul(space.f_frsize) {
-                return Err(io::Error::other("the file has taken half of the free space"));
-            }
+            let (free, more) = (space.f_bavail.saturating_mul(space.f_frsize), appended.end - appended.start);
+            let added = LIMITED_BYTES.try_update(Relaxed, Relaxed, |taken| Some(taken + more).filter(|sum| *sum <= free));
+            added.map_err(|_| io::Error::other("temporary files have taken half of the free space"))?;
         }
         self.end = appended.end;
         Ok(Extent {

@@ -18,7 +18,7 @@ use tonic::Status;
 
 use self::side_lane::SideLane;
 use crate::batch::{BATCH_BYTES_MAX, BatchStream};
-use crate::call::Call;
+use crate::call::{Call, Lane};
 use crate::error::{PdError, with_entry_advice};
 use crate::pd::Pd;
 use crate::progress::{Flow, LARGE_BYTES, Progress};
@@ -60,16 +60,19 @@ struct Lanes {
     bulk: OnceLock<SideLane>,
     /// For what keeps a lock alive, which must not wait behind a download either.
     urgent: OnceLock<SideLane>,
+    /// For the waiters of locks, which must not fill the limits of the connection that carries a release.
+    waiting: OnceLock<SideLane>,
     connect: Box<dyn Fn() -> Result<Connection, Error> + Send + Sync>,
 }
 
 impl Lanes {
     /// Returns the lane of a request, unless it is the ordinary one.
-    fn side(&self, bytes: usize, is_urgent: bool) -> Option<&SideLane> {
-        let (lane, count) = match bytes {
-            _ if is_urgent => (&self.urgent, 1),
-            ..LARGE_BYTES => return None,
-            _ => (&self.bulk, self.ordinary.len()),
+    fn side(&self, bytes: usize, lane: Lane) -> Option<&SideLane> {
+        let (lane, count) = match lane {
+            Lane::Urgent => (&self.urgent, 1),
+            Lane::Waiting => (&self.waiting, 1),
+            Lane::Ordinary if bytes < LARGE_BYTES => return None,
+            Lane::Ordinary => (&self.bulk, self.ordinary.len()),
         };
         let connect = |_| (self.connect)().expect("the address was valid for the first connection");
         Some(lane.get_or_init(|| SideLane::open((0..count).map(connect).collect())))
@@ -110,6 +113,7 @@ impl Store {
                 .collect::<Result<_, Error>>()?,
             bulk: OnceLock::new(),
             urgent: OnceLock::new(),
+            waiting: OnceLock::new(),
             connect: Box::new(connect),
         });
         Ok(Store {
@@ -162,14 +166,14 @@ impl Store {
 
     /// Returns what to await before [`Store::send`], if the request's connection is still being opened.
     pub fn opening(&self, bytes: usize, call: &Call) -> Option<BoxFuture<'static, ()>> {
-        self.lanes.as_ref()?.side(bytes, call.is_urgent)?.opening(call.left() / 2)
+        self.lanes.as_ref()?.side(bytes, call.lane)?.opening(call.left() / 2)
     }
 
     /// Picks a connection round-robin. Consecutive batched writes stay on one connection for [`TURN_BYTES`], so that they share a
     /// message, as do their small responses. Reads always rotate, because their response size is unknown.
-    fn connection(&self, effect: Effect, bytes: usize, is_urgent: bool) -> &Connection {
+    fn connection(&self, effect: Effect, bytes: usize, lane: Lane) -> &Connection {
         let lanes = self.lanes.as_ref().expect("only the simulator's stores have no connections");
-        let side = lanes.side(bytes, is_urgent).and_then(SideLane::connections);
+        let side = lanes.side(bytes, lane).and_then(SideLane::connections);
         let lane = side.unwrap_or(&lanes.ordinary);
         let turn = if self.batched && effect != Effect::Read {
             self.turns[1].fetch_add(bytes.min(TURN_BYTES), Ordering::Relaxed) / TURN_BYTES
@@ -183,13 +187,13 @@ impl Store {
     /// hold it.
     ///
     /// A large request uses a unary RPC. So does one with `alone` set: it may have ended a batch stream, and then receives its
-    /// own error.
+    /// own error. A waiter never does, because a connection has too few streams for them.
     pub fn send<R: Request>(
         &self,
         request: R,
         bytes: usize,
         alone: bool,
-        is_urgent: bool,
+        lane: Lane,
     ) -> (
         impl Future<Output = Result<R::Response, Status>> + Send + use<R>,
         Option<Progress<'_>>,
@@ -199,8 +203,8 @@ impl Store {
         let response = if let Some(simulator) = simulator::current() {
             Either::Right(send_simulated(&*simulator, self.id, request))
         } else {
-            let connection = self.connection(request.effect(), bytes, is_urgent);
-            let command = if self.batched && !alone && bytes <= BATCH_BYTES_MAX {
+            let connection = self.connection(request.effect(), bytes, lane);
+            let command = if lane == Lane::Waiting || (self.batched && !alone && bytes <= BATCH_BYTES_MAX) {
                 request.into_command()
             } else {
                 Err(request)

@@ -47,9 +47,6 @@ pub struct WatchArgs {
     /// Watch those keys of TiKV whose changes it can omit, instead of failing.
     #[arg(long)]
     accept_omissions: bool,
-    /// Keep a backlog in an encrypted file in TMPDIR, instead of fetching it again for every 64 MiB.
-    #[arg(long)]
-    spill_to_disk: bool,
     /// Print a checkpoint after this time without a change, such as 5s.
     #[arg(long, value_name = "SPAN", value_parser = str::parse::<TimeSpan>)]
     progress: Option<TimeSpan>,
@@ -90,17 +87,9 @@ pub async fn run(args: &Args, out: &mut Output<impl Write>, watch_args: &WatchAr
     let opened = match keys {
         Keys::Txn(client) => {
             watch_args.kind.check(args, &range).await?;
-            if watch_args.spill_to_disk {
-                client.spill_watches_to_disk();
-            }
             client.watch(range, options).await
         }
-        Keys::Raw(client) => {
-            if watch_args.spill_to_disk {
-                client.spill_watches_to_disk();
-            }
-            client.watch(range, options).await
-        }
+        Keys::Raw(client) => client.watch(range, options).await,
     };
     let mut watch = opened.map_err(unwrap_client_error)?;
     if !watch_args.snapshot {

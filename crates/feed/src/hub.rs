@@ -38,6 +38,8 @@ const RESOLVE_INTERVAL_MIN: Duration = Duration::from_millis(20);
 const RESOLVE_INTERVAL_MAX: Duration = Duration::from_secs(1);
 /// The limit on the length of [`Hub::list`].
 const LISTED_MAX: usize = 1000;
+/// The most events, changes of a batch, and streams and regions of a quick step.
+const QUICK_ITEMS_MAX: usize = 64;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct StreamId(pub u64);
@@ -66,6 +68,8 @@ pub struct Target {
     pub leadership: Leadership,
     /// A pass could not confirm it, so the answer must not be [`Check::Hibernating`].
     pub needs_read: bool,
+    /// The timestamp that a consumer waits for, or zero. The shell should wait briefly for the writes in flight below it.
+    pub awaited: Ts,
     /// Distinguishes the periods in which the region was observed.
     observation: u64,
 }
@@ -107,10 +111,11 @@ pub enum Event {
         request_id: u64,
         region: RegionId,
     },
-    /// The consumer waits for this resolved timestamp.
+    /// The consumer waits for this resolved timestamp in these regions, or in all if it names none.
     Awaits {
         stream: StreamId,
         ts: Ts,
+        regions: Vec<RegionId>,
     },
     /// The consumer keeps track of the stream's idle set from now on.
     AcceptsIdleSet(StreamId),
@@ -161,6 +166,8 @@ pub struct Effects {
     pub stalled: Vec<LockInfo>,
     /// When to step again, even without events.
     pub wake_at: Option<MonoTime>,
+    /// True if no consumer minds a short pause before the next step.
+    pub may_pause: bool,
 }
 
 /// The dependencies of a hub.
@@ -180,6 +187,8 @@ pub struct Hub {
     subscriptions: BTreeMap<SubscriptionId, Subscription>,
     regions: BTreeMap<RegionId, Observed>,
     next_id: u64,
+    /// How many of the streams are [eager](Stream::is_eager).
+    eager_streams: usize,
     rounds: resolve::Rounds,
     idle: idle::Idle,
 }
@@ -208,6 +217,10 @@ struct Observed {
     resolved_raw: Ts,
     /// The streams that get the result of the next check.
     due: BTreeSet<StreamId>,
+    /// The resolved timestamps that streams wait for.
+    awaited: BTreeMap<StreamId, Ts>,
+    /// True if the check in progress, or the last one, began before an event that an eager stream waits for.
+    has_news: bool,
     is_checking: bool,
 }
 
@@ -231,6 +244,7 @@ impl Hub {
             subscriptions: BTreeMap::new(),
             regions: BTreeMap::new(),
             next_id: 0,
+            eager_streams: 0,
             rounds: resolve::Rounds::default(),
         }
     }
@@ -239,8 +253,10 @@ impl Hub {
     pub fn step(&mut self, now: MonoTime, events: impl IntoIterator<Item = Event>) -> Effects {
         let mut fx = Effects::default();
         for event in events {
+            fx.may_pause |= matches!(event, Event::Applied(_));
             self.on_event(now, event, &mut fx);
         }
+        fx.may_pause &= self.eager_streams == 0;
         // A later event may have ended the observation that an earlier one wanted checked.
         (fx.checks).retain(|target| self.regions.get(&target.region()).is_some_and(|it| it.is_of(target)));
         self.maybe_start_round(now, &mut fx);
@@ -251,6 +267,18 @@ impl Hub {
         metrics::CHECKS.inc_by(fx.checks.len() as u64);
         metrics::MEMORY.set(self.parts.quota.used() as i64);
         fx
+    }
+
+    /// Returns true if a step with these events is short, and reads at most what has just been written.
+    pub fn is_quick(&self, events: &[Event]) -> bool {
+        let is_quick = |event: &Event| match event {
+            Event::Awaits { .. } | Event::AcceptsIdleSet(_) | Event::Release(_) | Event::Checked(_) | Event::Passed(_) => true,
+            Event::Applied(applied) => self.is_quick_to_deliver(applied),
+            _ => false,
+        };
+        self.streams.len() + self.regions.len() <= QUICK_ITEMS_MAX
+            && events.len() <= QUICK_ITEMS_MAX
+            && events.iter().all(is_quick)
     }
 
     /// Lists the feeds, those with the most lag first.
@@ -304,13 +332,13 @@ impl Hub {
                 request_id,
                 region,
             } => self.on_deregister(stream, request_id, region),
-            Event::Awaits { stream, ts } => self.on_awaits(now, stream, ts),
+            Event::Awaits { stream, ts, regions } => self.on_awaits(stream, ts, &regions),
             Event::AcceptsIdleSet(stream) => self.on_accepts_idle_set(stream),
-            Event::Applied(applied) => self.on_applied(now, &applied),
+            Event::Applied(applied) => self.on_applied(&applied),
             Event::Reset(region) => self.fail_region(region, &Error::region_changed()),
             Event::Overflowed(region) => self.fail_region(region, &Error::Congested),
             Event::StoreBreak(event) => self.on_store_break(&event),
-            Event::Scanned { subscription, chunk } => self.on_scanned(now, subscription, chunk),
+            Event::Scanned { subscription, chunk } => self.on_scanned(subscription, chunk),
             Event::Checked(checks) => self.on_checked(checks, fx),
             Event::Passed(passed) => self.on_passed(now, passed, fx),
             Event::Sweep => self.on_sweep(),

@@ -231,7 +231,7 @@ impl Node {
         // Connect over the network even if a member runs in this process, because another member may lead and this one may be
         // removed.
         let members: Vec<String> = pd.iter().map(|pd| pd.address.clone()).chain(members).chain(given).collect();
-        let at = PdLocation::Remote(members.clone());
+        let at = PdLocation::Remote(members.clone(), pd.as_ref().map(|pd| pd.handle().clone()));
         let has_member = pd.as_ref().is_some_and(|pd| !pd.handle().status().removed);
         let store = match store {
             Some(store) => match StoreNode::start(config, security, store, at, status).await {

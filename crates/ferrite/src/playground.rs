@@ -211,7 +211,7 @@ impl Playground {
         for store in prepared {
             let at = match &pds[..] {
                 [alone] => PdLocation::Local(alone.handle().clone()),
-                _ => PdLocation::Remote(addresses.clone()),
+                _ => PdLocation::Remote(addresses.clone(), None),
             };
             stores.push(StoreNode::start(config, &security, store, at, &status).await?);
         }

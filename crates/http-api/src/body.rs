@@ -11,14 +11,14 @@ use tokio::time::{Instant, timeout, timeout_at};
 use crate::budget::Share;
 use crate::failure::{Code, Failure};
 
-const BYTES_MAX: usize = 256 << 20;
+pub const BYTES_MAX: usize = 256 << 20;
 /// A body of unknown length reserves this much memory, so it cannot be larger. It fits the largest default value in hexadecimal.
 const CHUNKED_BYTES_MAX: usize = 20 << 20;
 /// A body up to this size is limited only by the number of requests.
-const UNCOUNTED_BYTES: usize = 16 << 10;
+pub const UNCOUNTED_BYTES: usize = 16 << 10;
 /// A caller has stalled if it takes longer than [`STEP_TIMEOUT`] to send this much.
-const STEP_BYTES: usize = 64 << 10;
-const STEP_TIMEOUT: Duration = Duration::from_secs(10);
+pub const STEP_BYTES: usize = 64 << 10;
+pub const STEP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A body that is being received.
 pub struct Upload {
@@ -72,7 +72,7 @@ impl Upload {
     }
 }
 
-fn check_length(bytes: usize, bytes_max: usize) -> Result<(), Failure> {
+pub fn check_length(bytes: usize, bytes_max: usize) -> Result<(), Failure> {
     if bytes <= bytes_max {
         return Ok(());
     }

@@ -9,13 +9,17 @@ use net::limits::{Budget, Reservation};
 use crate::failure::{Code, Failure};
 
 const REQUESTS_MAX: usize = 8192;
+/// The memory of a watch without changes, or of a waiter.
+const WAIT_BYTES: usize = 4 << 10;
 const MEMORY_BYTES_MIN: usize = 32 << 20;
 const MEMORY_BYTES_MAX: usize = 2 << 30;
 
 /// The budgets of an entry port, or with [`Share`], one caller's parts of them.
 pub struct Budgets<T = Budget> {
     pub requests: T,
-    /// Large bodies, until their requests have finished. Also the buffers that watches borrow for a large transaction.
+    /// Watches, waits for locks, and the runs that a node keeps.
+    pub waits: T,
+    /// Large bodies, until their requests have finished.
     pub bodies: T,
     /// Large responses and events, until the connection has sent them.
     pub responses: T,
@@ -35,6 +39,7 @@ impl Budgets {
         let bytes = memory_bytes.clamp(MEMORY_BYTES_MIN, MEMORY_BYTES_MAX);
         Budgets {
             requests: Budget::new(REQUESTS_MAX),
+            waits: Budget::new(bytes / WAIT_BYTES),
             bodies: Budget::new(bytes),
             responses: Budget::new(bytes),
             watches: Budget::new(2 * bytes),
@@ -49,9 +54,10 @@ impl Budgets {
         };
         Budgets {
             requests: share(&self.requests, "requests"),
+            waits: share(&self.waits, "watches and waiters"),
             bodies: share(&self.bodies, "large requests"),
             responses: share(&self.responses, "large responses"),
-            watches: share(&self.watches, "watches"),
+            watches: share(&self.watches, "busy watches"),
         }
     }
 }
@@ -60,6 +66,16 @@ impl Share {
     /// An amount that exceeds the whole share takes all of it.
     pub fn try_take(&self, amount: usize) -> Option<Reservation> {
         self.budget.try_reserve(amount)
+    }
+
+    /// Takes one unit, or fails.
+    pub fn admit(&self) -> Result<Reservation, Failure> {
+        self.try_take(1).ok_or_else(|| self.busy())
+    }
+
+    /// Returns false, and changes nothing, unless the difference is free.
+    pub fn try_grow(&self, reservation: &mut Reservation, amount: usize) -> bool {
+        self.budget.try_grow(reservation, amount)
     }
 
     /// Like [`Share::try_take`], but waits in line for up to `patience`.

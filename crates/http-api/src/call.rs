@@ -10,15 +10,18 @@ use client::TxnClient;
 use net::limits::Reservation;
 
 use crate::failure::{Code, Failure};
+use crate::response::Format;
 use crate::sessions::Session;
 
 /// A response or an event up to this size is limited only by the number of streams.
 pub const UNCOUNTED_BYTES: usize = 64 << 10;
-/// More JSON than this would keep a network thread from other requests.
-const INLINE_BYTES_MAX: usize = 128 << 10;
+/// More data than this would keep a network thread from other requests.
+const INLINE_JSON_BYTES_MAX: usize = 128 << 10;
+const INLINE_BINARY_BYTES_MAX: usize = 2 << 20;
 
 pub struct Call {
     pub session: Arc<Session>,
+    pub format: Format,
     client: TxnClient,
     deadline: MonoTime,
     _admission: Reservation,
@@ -26,11 +29,16 @@ pub struct Call {
 }
 
 impl Call {
-    pub async fn begin(session: Arc<Session>, timeout: Duration, body: Option<Reservation>) -> Result<Call, Failure> {
-        let requests = &session.shares.requests;
+    pub async fn begin(
+        session: Arc<Session>,
+        format: Format,
+        timeout: Duration,
+        body: Option<Reservation>,
+    ) -> Result<Call, Failure> {
         Ok(Call {
+            format,
             deadline: MonoTime::now() + timeout,
-            _admission: requests.try_take(1).ok_or_else(|| requests.busy())?,
+            _admission: session.shares.requests.admit()?,
             _body: body,
             client: session.client(timeout).await?.clone(),
             session,
@@ -46,16 +54,8 @@ impl Call {
         self.deadline.since(MonoTime::now())
     }
 
-    /// Returns the timestamp that the request names, or else a new one. A future one is no snapshot, because writes can still
-    /// commit below it, and `commit` would take those as read.
-    pub async fn read_ts(&self, named: Option<Ts>) -> Result<Ts, Failure> {
-        match named {
-            Some(ts) => self.check_past(ts, "ts").await.map(|()| ts),
-            None => self.now().await,
-        }
-    }
-
-    /// Fails if PD has not yet issued the timestamp in `field`.
+    /// Fails if PD has not yet issued the timestamp in `field`. A future one is no snapshot, because writes can still commit below
+    /// it, and `commit` would take those as read.
     pub async fn check_past(&self, ts: Ts, field: &str) -> Result<(), Failure> {
         if ts.0 <= self.session.newest_ts.load(Ordering::Relaxed) {
             return Ok(());
@@ -68,10 +68,13 @@ impl Call {
         Ok(())
     }
 
-    async fn now(&self) -> Result<Ts, Failure> {
-        let now = self.client().timestamp().await?;
-        self.session.newest_ts.fetch_max(now.0, Ordering::Relaxed);
-        Ok(now)
+    pub async fn now(&self) -> Result<Ts, Failure> {
+        Ok(self.session.on_issued(self.client().timestamp().await?))
+    }
+
+    /// Starts the deadline again, for the next page of a stream.
+    pub fn renew(&mut self, timeout: Duration) {
+        self.deadline = MonoTime::now() + timeout;
     }
 
     /// Counts a response until it is sent. Returns its size instead if there is no memory for it.
@@ -84,11 +87,19 @@ impl Call {
     }
 }
 
-/// Parses or encodes about `bytes` of JSON, on a blocking thread if that takes long.
-pub async fn by_size<T: Send + 'static>(bytes: usize, work: impl FnOnce() -> T + Send + 'static) -> Result<T, Failure> {
-    if bytes <= INLINE_BYTES_MAX {
+/// Parses or encodes about `bytes`, on a blocking thread if that takes long.
+pub async fn by_size<T: Send + 'static>(
+    format: Format,
+    bytes: usize,
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Result<T, Failure> {
+    let inline_bytes_max = match format {
+        Format::Json => INLINE_JSON_BYTES_MAX,
+        Format::MessagePack => INLINE_BINARY_BYTES_MAX,
+    };
+    if bytes <= inline_bytes_max {
         return Ok(work());
     }
     let done = tokio::task::spawn_blocking(work).await;
-    done.map_err(|_| Failure::new(Code::Unavailable, "the node is stopping: use another node"))
+    done.map_err(|_| crate::operations::stopping())
 }

@@ -1,11 +1,10 @@
 //! The errors of the API, and their conversion from the client's.
 
-use axum::http::{HeaderValue, StatusCode, header};
-use axum::response::{IntoResponse, Response};
-use client::{CommitToken, Entry, Error, ErrorCode, Hint, PdError, WatchError};
+use axum::http::StatusCode;
+use client::{CommitToken, Entry, Error, ErrorCode, Hint, PdError, RemoteRun, WatchError};
 use serde::Serialize;
 
-use crate::response::{self, Data, EntryView};
+use crate::response::{Data, EntryView, Format, Reply, is_false};
 
 /// What a caller can do about an error. `openapi.yaml` explains each code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
@@ -43,14 +42,15 @@ struct Details {
     key: Option<Data>,
     #[serde(skip_serializing_if = "Option::is_none")]
     token: Option<String>,
-    #[serde(flatten)]
-    check: Option<FailedCheck>,
-}
-
-#[derive(Debug, Serialize)]
-struct FailedCheck {
-    index: usize,
-    current: Option<EntryView>,
+    #[serde(skip_serializing_if = "is_false")]
+    in_turn: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    hold: Option<String>,
+    /// These two describe a failed check.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    index: Option<usize>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    current: Option<Option<EntryView>>,
 }
 
 impl Code {
@@ -95,7 +95,10 @@ impl Failure {
             field: String::new(),
             key: None,
             token: None,
-            check: None,
+            in_turn: false,
+            hold: None,
+            index: None,
+            current: None,
         });
         let status = code.status();
         Failure { error, status }
@@ -110,8 +113,7 @@ impl Failure {
             Code::CheckFailed,
             format!("check {index} does not hold, so nothing was written"),
         );
-        let current = current.map(EntryView::from);
-        failure.error.check = Some(FailedCheck { index, current });
+        (failure.error.index, failure.error.current) = (Some(index), Some(current.map(EntryView::from)));
         failure
     }
 
@@ -123,7 +125,6 @@ impl Failure {
         }
     }
 
-    #[cfg(test)]
     pub fn code(&self) -> Code {
         self.error.code
     }
@@ -133,6 +134,12 @@ impl Failure {
         if let (Code::Undetermined, Some(token)) = (self.error.code, token) {
             self.error.token = Some(token.to_string());
         }
+        self
+    }
+
+    /// Says what the node keeps for the next attempt of a run.
+    pub fn with_next_attempt(mut self, run: &RemoteRun) -> Failure {
+        (self.error.in_turn, self.error.hold) = (run.has_turn(), run.hold().map(ToString::to_string));
         self
     }
 
@@ -153,21 +160,15 @@ impl Failure {
         self.in_field(&format!("[{index}]"))
     }
 
-    pub fn encode(mut self) -> Vec<u8> {
+    pub fn encode(mut self, format: Format) -> Vec<u8> {
         if !self.error.field.is_empty() {
             self.error.message = format!("{}: {}", self.error.field, self.error.message);
         }
-        response::encode(&self, 0)
+        format.encode(&self, 0)
     }
-}
 
-impl IntoResponse for Failure {
-    fn into_response(self) -> Response {
-        let mut response = response::json(self.status, self.encode().into());
-        if response.status() == StatusCode::METHOD_NOT_ALLOWED {
-            response.headers_mut().insert(header::ALLOW, HeaderValue::from_static("POST"));
-        }
-        response
+    pub fn into_reply(self, format: Format) -> Reply {
+        Reply::Whole(self.status, self.encode(format).into())
     }
 }
 

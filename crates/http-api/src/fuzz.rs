@@ -7,11 +7,13 @@ use serde_json::Value;
 
 use crate::failure::Failure;
 use crate::request::{self, Operation, Parameters};
+use crate::response::Format;
 
 /// An error repeats no value, and only the start of each name in the path of its field. JSON can escape a byte as six.
 const BODY_ERROR_BYTES_MAX: usize = 4 << 10;
 
-/// Parses a request, and returns true if it is valid. Its first line is `OPERATION?QUERY`, and the rest is its body.
+/// Parses a request, and returns true if it is valid. Its first line is `OPERATION?QUERY`, and the rest is its body
+/// in JSON. The body is also parsed as MessagePack.
 pub fn request(data: &[u8]) -> bool {
     let (line, body) = data.split_at(data.iter().position(|byte| *byte == b'\n').unwrap_or(data.len()));
     let (line, body) = (String::from_utf8_lossy(line), body.get(1..).unwrap_or_default());
@@ -21,7 +23,11 @@ pub fn request(data: &[u8]) -> bool {
     };
     let parameters = Parameters::parse(query).map_err(checked_error);
     assert!(parameters.iter().all(|parameters| !parameters.timeout.is_zero()));
-    match request::parse(body, *parser).map_err(checked_error) {
+    let body = &Bytes::copy_from_slice(body);
+    if let Ok(operation) = request::parse(body, Format::MessagePack, *parser).map_err(checked_error) {
+        check_operation(&operation);
+    }
+    match request::parse(body, Format::Json, *parser).map_err(checked_error) {
         Ok(operation) => {
             let json = serde_json::from_slice(body.strip_prefix("\u{feff}".as_bytes()).unwrap_or(body));
             assert!(matches!(json, Ok(Value::Object(_))), "accepted a body that is no JSON object");
@@ -37,7 +43,7 @@ pub fn request(data: &[u8]) -> bool {
 
 /// Returns the body of an error, which must blame a field of the request.
 fn checked_error(failure: Failure) -> Vec<u8> {
-    let encoded = failure.encode();
+    let encoded = failure.encode(Format::Json);
     let json: Value = serde_json::from_slice(&encoded).expect("an error is JSON");
     let error = &json["error"];
     assert!(matches!(error["code"].as_str(), Some("invalid" | "too_large")), "{json}");
@@ -49,8 +55,8 @@ fn check_operation(operation: &Operation) {
     let check_key = |key: &Bytes| assert!(key.len() <= KEY_BYTES_MAX);
     let check_token = |token: &CommitToken| assert_eq!(token.to_string().parse().ok().as_ref(), Some(token));
     match operation {
-        Operation::Get { key, .. } | Operation::Turn { key, .. } | Operation::EndTurn { key, .. } => check_key(key),
-        Operation::BatchGet { keys, .. } | Operation::Hold { keys, .. } => keys.iter().for_each(check_key),
+        Operation::Get { key, .. } | Operation::AwaitLock { key, .. } => check_key(key),
+        Operation::BatchGet { keys, .. } => keys.iter().for_each(check_key),
         Operation::Scan(scan) => assert!((1..=request::LIMIT_MAX).contains(&scan.options.limit)),
         Operation::Write(write) => write.token.iter().for_each(check_token),
         Operation::Outcome(token) => check_token(token),

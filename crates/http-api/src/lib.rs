@@ -1,37 +1,42 @@
-//! The HTTP and JSON API of an entry port, which `openapi.yaml` describes.
+//! The HTTP API of an entry port, which `openapi.yaml` describes. Its operations take JSON in requests of their own, or MessagePack on
+//! a multiplexed connection.
 //!
 //! The API is an ordinary client of its own port. Each caller gets a [`client::TxnClient`], whose connections are
 //! [pipes](net::listen::Pipes) that carry the caller's certificate names. The listener, the relay and the stores therefore apply
 //! roles, grants and quotas and write the audit log as for any other client, and this crate decides none of that.
 //!
 //! ```text
-//! curl ─> net ─> route ─> body, json, request ─> reads, writes, watch ─> sessions ─> pipe ─> net ─> entry ─> stores and PD
+//! curl ─> route ─────┬─> document, request ─> operations ─> reads, writes, ... ─> sessions ─> pipe ─> entry ─> stores and PD
+//! Go ───> multiplex ─┘
 //! ```
 //!
 //! Invariants:
 //!
 //! - After any error but `undetermined`, a write never takes effect.
 //! - A write that has started also finishes if its caller disconnects, so it leaves no locks behind.
-//! - No request depends on an earlier one having reached the same node. A commit that misses its hold is only repeated.
+//! - No request depends on an earlier one having reached the same node. A run that moves loses only its turn and its hold.
 //! - No caller can take more than half of a `budget`.
 
 mod body;
 mod budget;
 mod call;
+mod document;
 mod failure;
 #[doc(hidden)]
 pub mod fuzz;
-mod holds;
-mod json;
+mod locks;
 mod metrics;
+mod multiplex;
+mod operations;
 mod reads;
 mod request;
 mod response;
 mod route;
+mod runs;
+mod scans;
 mod sessions;
 mod stale;
 mod tokens;
-mod turns;
 mod watch;
 mod writes;
 
@@ -44,7 +49,7 @@ use tokio::sync::watch::Receiver;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use self::budget::Budgets;
-use self::route::Shared;
+use self::operations::Shared;
 use self::sessions::Sessions;
 
 /// The API of one entry port. Dropping it ends its watches, which would otherwise delay a shutdown.

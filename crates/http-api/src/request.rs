@@ -12,19 +12,19 @@ use client::{Check, Checkpoint, CommitToken, KeyRange, Mutation, ScanOptions, Wa
 use net::limits::KEY_BYTES_MAX;
 use net::listen::MESSAGE_MAX;
 
+use crate::document::{EXACT_MAX, Fields, Node};
 use crate::failure::{Code, Failure};
-use crate::json::{EXACT_MAX, Fields, Json};
+use crate::response::Format;
 use crate::stale::{self, StaleSnapshot};
 
 const TIMEOUT_DEFAULT: Duration = Duration::from_secs(5);
-const TIMEOUT_MS_MAX: u64 = 60_000;
+pub const TIMEOUT_MS_MAX: u64 = 60_000;
 const KEYSPACE_BYTES_MAX: usize = 64;
 const LIMIT_DEFAULT: u64 = 1000;
 pub const LIMIT_MAX: usize = 10_000;
-const HELD_KEYS_MAX: usize = 256;
 const TTL_MS_MAX: u64 = 1000 << 36;
-const TERM_MS_DEFAULT: u64 = 1000;
-const TERM_MS_MAX: u64 = 10_000;
+const WAIT_MS_MAX: u64 = 300_000;
+const TOOK_MS_MAX: u64 = 3_600_000;
 const PROGRESS_MS_MAX: u64 = 3_600_000;
 /// This excludes [`Ts::MAX`], which reads no snapshot.
 const DIGITS_MAX: usize = 19;
@@ -35,16 +35,20 @@ pub type Parser = fn(&mut Fields) -> Result<Operation, Failure>;
 pub const PARSERS: [(&str, Parser); 15] = [
     ("get", get),
     ("batch-get", batch_get),
-    ("scan", scan),
+    ("scan", |fields| {
+        scan(fields, LIMIT_DEFAULT, LIMIT_MAX as u64).map(Operation::Scan)
+    }),
+    ("scan-all", |fields| {
+        scan(fields, u64::MAX, EXACT_MAX as u64).map(Operation::ScanAll)
+    }),
     ("put", |fields| unconditional(put(fields)?, fields)),
     ("delete", |fields| unconditional(delete(fields)?, fields)),
-    ("apply", |fields| write(fields, None)),
+    ("apply", |fields| write(fields, None, None)),
     ("commit", commit),
     ("token", |fields| fields.required("key", key).map(Operation::Token)),
     ("outcome", |fields| fields.required("token", token).map(Operation::Outcome)),
-    ("turn", turn),
-    ("end-turn", end_turn),
-    ("hold", hold),
+    ("end-run", |fields| fields.required("run", run_id).map(Operation::EndRun)),
+    ("await-lock", await_lock),
     ("timestamp", |_| Ok(Operation::Timestamp)),
     ("stale-snapshot", |fields| span(fields).map(Operation::StaleSnapshot)),
     ("watch", watch),
@@ -62,12 +66,12 @@ pub enum Operation {
     Get { key: Bytes, moment: Moment },
     BatchGet { keys: Vec<Bytes>, moment: Moment },
     Scan(Scan),
+    ScanAll(Scan),
     Write(Write),
     Token(Bytes),
     Outcome(CommitToken),
-    Turn { key: Bytes, ticket: Option<Ts>, term: Duration },
-    EndTurn { key: Bytes, ticket: Ts },
-    Hold { keys: Vec<Bytes>, term: Duration },
+    EndRun(RunId),
+    AwaitLock { key: Bytes, ticket: Option<Ts>, wait: Duration },
     Timestamp,
     StaleSnapshot(KeyRange),
     Watch(KeyRange, WatchOptions),
@@ -83,9 +87,23 @@ pub struct Scan {
 /// The snapshot that a read names.
 #[derive(Debug)]
 pub enum Moment {
-    Now,
+    /// The first read of a run names that run.
+    Now(Option<RunId>),
     At(Ts),
     Stale(Box<StaleSnapshot>),
+}
+
+/// The caller chooses it at random.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub struct RunId(u64);
+
+/// What a commit says about its run.
+#[derive(Debug)]
+pub struct Attempt {
+    pub run: RunId,
+    pub took: Duration,
+    /// The ranges of reverse scans, by their index in the reads.
+    pub reversed: Vec<(usize, KeyRange)>,
 }
 
 #[derive(Debug, Default)]
@@ -97,6 +115,7 @@ pub struct Write {
     pub token: Option<CommitToken>,
     /// Replaces the token.
     pub hold: Option<CommitToken>,
+    pub attempt: Option<Attempt>,
 }
 
 impl Parameters {
@@ -108,7 +127,7 @@ impl Parameters {
             let parsed = match name {
                 "keyspace" if keyspace.is_none() => keyspace_name(value).map(|name| keyspace = Some(name)),
                 "timeout_ms" if timeout.is_none() => {
-                    let number = value.parse().map_or(Json::Other, Json::Integer);
+                    let number = value.parse().map_or(Node::Other, Node::Integer);
                     within(number, 1..=TIMEOUT_MS_MAX).map(|ms| timeout = Some(Duration::from_millis(ms)))
                 }
                 _ => Err(Failure::invalid("the query can have only keyspace and timeout_ms, once each")),
@@ -120,9 +139,9 @@ impl Parameters {
     }
 }
 
-pub fn parse(body: &[u8], parser: Parser) -> Result<Operation, Failure> {
-    match Json::parse(body)? {
-        json @ Json::Object(_) => json.object(parser),
+pub fn parse(body: &Bytes, format: Format, parser: Parser) -> Result<Operation, Failure> {
+    match Node::parse(body, format)? {
+        node @ Node::Object(_) => node.object(parser),
         _ => Err(Failure::invalid("expected a JSON object").in_field("body")),
     }
 }
@@ -149,15 +168,15 @@ fn batch_get(fields: &mut Fields) -> Result<Operation, Failure> {
     Ok(Operation::BatchGet { keys, moment })
 }
 
-fn scan(fields: &mut Fields) -> Result<Operation, Failure> {
-    let limit = fields.optional("limit", |limit| within(limit, 1..=LIMIT_MAX as u64))?;
+fn scan(fields: &mut Fields, limit_default: u64, limit_max: u64) -> Result<Scan, Failure> {
+    let limit = fields.optional("limit", |limit| within(limit, 1..=limit_max))?;
     let options = ScanOptions {
-        limit: limit.unwrap_or(LIMIT_DEFAULT) as usize,
+        limit: limit.unwrap_or(limit_default) as usize,
         reverse: flag(fields, "reverse")?,
         keys_only: flag(fields, "keys_only")?,
     };
     let (range, moment) = (span(fields)?, moment(fields)?);
-    Ok(Operation::Scan(Scan { range, options, moment }))
+    Ok(Scan { range, options, moment })
 }
 
 fn watch(fields: &mut Fields) -> Result<Operation, Failure> {
@@ -176,46 +195,34 @@ fn watch(fields: &mut Fields) -> Result<Operation, Failure> {
     Ok(Operation::Watch(span(fields)?, options))
 }
 
-fn turn(fields: &mut Fields) -> Result<Operation, Failure> {
+fn await_lock(fields: &mut Fields) -> Result<Operation, Failure> {
     let (key, ticket) = (fields.required("key", key)?, fields.optional("ticket", timestamp)?);
-    Ok(Operation::Turn {
-        key,
-        ticket,
-        term: term(fields)?,
-    })
-}
-
-fn hold(fields: &mut Fields) -> Result<Operation, Failure> {
-    let keys = fields.required("keys", |keys| keys.list(key))?;
-    if !(1..=HELD_KEYS_MAX).contains(&keys.len()) {
-        return Err(Failure::invalid(format!("expected 1 to {HELD_KEYS_MAX} keys")).in_field("keys"));
-    }
-    Ok(Operation::Hold {
-        keys,
-        term: term(fields)?,
-    })
-}
-
-fn term(fields: &mut Fields) -> Result<Duration, Failure> {
-    let term_ms = fields.optional("term_ms", |ms| within(ms, 0..=TERM_MS_MAX))?;
-    Ok(Duration::from_millis(term_ms.unwrap_or(TERM_MS_DEFAULT)))
-}
-
-fn end_turn(fields: &mut Fields) -> Result<Operation, Failure> {
-    let (key, ticket) = (fields.required("key", key)?, fields.required("ticket", timestamp)?);
-    Ok(Operation::EndTurn { key, ticket })
+    let wait = Duration::from_millis(fields.required("wait_ms", |ms| within(ms, 0..=WAIT_MS_MAX))?);
+    Ok(Operation::AwaitLock { key, ticket, wait })
 }
 
 fn commit(fields: &mut Fields) -> Result<Operation, Failure> {
     let ts = fields.required("ts", timestamp)?;
-    let reads = fields.required("reads", |reads| reads.list(|read| read.object(span)))?;
-    write(fields, Some((ts, reads)))
+    let read = |fields: &mut Fields| Ok((span(fields)?, fields.optional("reverse_of", |whole| whole.object(span))?));
+    let reads = fields.required("reads", |reads| reads.list(|item| item.object(read)))?;
+    let (reads, wholes): (Vec<_>, Vec<_>) = reads.into_iter().unzip();
+    let mut attempt = None;
+    if let Some(run) = fields.optional("run", run_id)? {
+        let took = Duration::from_millis(fields.optional("took_ms", |ms| within(ms, 0..=TOOK_MS_MAX))?.unwrap_or(0));
+        let reversed = wholes
+            .into_iter()
+            .enumerate()
+            .filter_map(|(index, whole)| Some((index, whole?)));
+        let reversed = reversed.collect();
+        attempt = Some(Attempt { run, took, reversed });
+    }
+    write(fields, Some((ts, reads)), attempt)
 }
 
-fn write(fields: &mut Fields, reads: Option<(Ts, Vec<KeyRange>)>) -> Result<Operation, Failure> {
+fn write(fields: &mut Fields, reads: Option<(Ts, Vec<KeyRange>)>, attempt: Option<Attempt>) -> Result<Operation, Failure> {
     let checks = fields.optional("checks", |checks| checks.list(|item| item.object(check)))?;
     let mutations = fields.optional("mutations", |mutations| mutations.list(|item| item.object(mutation)))?;
-    let hold = if reads.is_some() {
+    let hold = if attempt.is_some() {
         fields.optional("hold", token)?
     } else {
         None
@@ -230,6 +237,7 @@ fn write(fields: &mut Fields, reads: Option<(Ts, Vec<KeyRange>)>) -> Result<Oper
             None
         },
         hold,
+        attempt,
     }))
 }
 
@@ -257,10 +265,11 @@ fn span(fields: &mut Fields) -> Result<KeyRange, Failure> {
 }
 
 fn moment(fields: &mut Fields) -> Result<Moment, Failure> {
-    if let Some(point) = fields.optional("stale_snapshot", |json| stale::parse(&text(json)?))? {
+    if let Some(point) = fields.optional("stale_snapshot", |node| stale::parse(&text(node)?))? {
         return Ok(Moment::Stale(Box::new(point)));
     }
-    Ok(fields.optional("ts", timestamp)?.map_or(Moment::Now, Moment::At))
+    let ts = fields.optional("ts", timestamp)?.map(Moment::At);
+    ts.map_or_else(|| fields.optional("run", run_id).map(Moment::Now), Ok)
 }
 
 fn check(fields: &mut Fields) -> Result<Check, Failure> {
@@ -315,17 +324,17 @@ fn with_expiry(mutation: Mutation, fields: &mut Fields) -> Result<Mutation, Fail
     }
 }
 
-fn key(json: Json) -> Result<Bytes, Failure> {
-    bytes_up_to(json, KEY_BYTES_MAX)
+fn key(node: Node) -> Result<Bytes, Failure> {
+    bytes_up_to(node, KEY_BYTES_MAX)
 }
 
 /// The stores have a lower limit, which depends on their configuration.
-fn value(json: Json) -> Result<Bytes, Failure> {
-    bytes_up_to(json, MESSAGE_MAX)
+fn value(node: Node) -> Result<Bytes, Failure> {
+    bytes_up_to(node, MESSAGE_MAX)
 }
 
-fn bytes_up_to(json: Json, max: usize) -> Result<Bytes, Failure> {
-    let bytes = bytes(json)?;
+fn bytes_up_to(node: Node, max: usize) -> Result<Bytes, Failure> {
+    let bytes = bytes(node)?;
     if bytes.len() > max {
         return Err(Failure::new(
             Code::TooLarge,
@@ -335,26 +344,27 @@ fn bytes_up_to(json: Json, max: usize) -> Result<Bytes, Failure> {
     Ok(bytes)
 }
 
-fn bytes(json: Json) -> Result<Bytes, Failure> {
+fn bytes(node: Node) -> Result<Bytes, Failure> {
     let from_hex = |digits| hex::decode(text(digits)?).map_err(|_| Failure::invalid("expected pairs of hexadecimal digits"));
     let expected = || Failure::invalid(r#"expected a string or {"hex": "..."}; to store JSON, encode it as a string"#);
-    match json {
-        Json::Text(text) => Ok(text.into()),
-        Json::Object(_) => json.object(|fields| Ok(fields.optional("hex", from_hex)?.ok_or_else(expected)?.into())),
+    match node {
+        Node::Text(text) => Ok(text.into()),
+        Node::Binary(bytes) => Ok(bytes),
+        Node::Object(_) => node.object(|fields| Ok(fields.optional("hex", from_hex)?.ok_or_else(expected)?.into())),
         _ => Err(expected()),
     }
 }
 
-fn text(json: Json) -> Result<String, Failure> {
-    match json {
-        Json::Text(text) => Ok(text),
+fn text(node: Node) -> Result<String, Failure> {
+    match node {
+        Node::Text(text) => Ok(text),
         _ => Err(Failure::invalid("expected a string")),
     }
 }
 
-fn boolean(json: Json) -> Result<bool, Failure> {
-    match json {
-        Json::Bool(value) => Ok(value),
+fn boolean(node: Node) -> Result<bool, Failure> {
+    match node {
+        Node::Bool(value) => Ok(value),
         _ => Err(Failure::invalid("expected true or false")),
     }
 }
@@ -363,19 +373,26 @@ fn flag(fields: &mut Fields, name: &str) -> Result<bool, Failure> {
     Ok(fields.optional(name, boolean)?.unwrap_or(false))
 }
 
-fn timestamp(json: Json) -> Result<Ts, Failure> {
-    parse_ts(&text(json).unwrap_or_default())
+fn timestamp(node: Node) -> Result<Ts, Failure> {
+    match node {
+        Node::Wide(ts @ 0..) => Ok(Ts(ts as u64)),
+        other => parse_ts(&text(other).unwrap_or_default()),
+    }
 }
 
-fn token(json: Json) -> Result<CommitToken, Failure> {
-    let token = text(json)?.parse();
+fn run_id(node: Node) -> Result<RunId, Failure> {
+    within(node, 1..=EXACT_MAX as u64).map(RunId)
+}
+
+fn token(node: Node) -> Result<CommitToken, Failure> {
+    let token = text(node)?.parse();
     token.map_err(|_| Failure::invalid("expected a whole token, from the operation `token` or from an undetermined error"))
 }
 
-fn integer(json: Json) -> Result<i64, Failure> {
-    let parsed = match json {
-        Json::Integer(value) => Some(value),
-        Json::Text(text) if is_digits(text.strip_prefix('-').unwrap_or(&text)) => text.parse().ok(),
+fn integer(node: Node) -> Result<i64, Failure> {
+    let parsed = match node {
+        Node::Integer(value) | Node::Wide(value) => Some(value),
+        Node::Text(text) if is_digits(text.strip_prefix('-').unwrap_or(&text)) => text.parse().ok(),
         _ => None,
     };
     parsed.ok_or_else(|| {
@@ -385,9 +402,9 @@ fn integer(json: Json) -> Result<i64, Failure> {
     })
 }
 
-fn within(json: Json, range: RangeInclusive<u64>) -> Result<u64, Failure> {
-    match json {
-        Json::Integer(value @ 0..) if range.contains(&(value as u64)) => Ok(value as u64),
+fn within(node: Node, range: RangeInclusive<u64>) -> Result<u64, Failure> {
+    match node {
+        Node::Integer(value @ 0..) | Node::Wide(value @ 0..) if range.contains(&(value as u64)) => Ok(value as u64),
         _ => Err(Failure::invalid(format!(
             "expected an integer from {} to {}",
             range.start(),

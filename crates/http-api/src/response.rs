@@ -1,19 +1,40 @@
-//! The JSON forms that all responses share. They follow `ferrite ctl --json`.
+//! The forms that all responses share. Their JSON follows `ferrite ctl --json`.
 
 use std::fmt::Display;
 
-use axum::body::Body;
-use axum::http::{HeaderValue, StatusCode, header};
-use axum::response::Response;
+use axum::http::StatusCode;
 use bytes::Bytes;
-use client::Entry;
+use client::{Checkpoint, Entry};
+use futures::stream::BoxStream;
 use serde::{Serialize, Serializer};
 
-/// A key or a value: text if it is valid UTF-8, and otherwise `{"hex": ...}`.
+/// The encoding of a request and its response. Both have the same fields.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Format {
+    Json,
+    MessagePack,
+}
+
+/// What an operation returns.
+pub enum Reply {
+    Whole(StatusCode, Bytes),
+    Stream(BoxStream<'static, Event>),
+}
+
+/// One message of a stream.
+pub enum Event {
+    /// The checkpoint is absent within a snapshot.
+    Changes(Option<Checkpoint>, Bytes),
+    Page(Bytes),
+    /// The stream ends with it.
+    Error(Bytes),
+}
+
+/// A key or a value. In JSON it is text if it is valid UTF-8, and otherwise `{"hex": ...}`.
 #[derive(Debug)]
 pub struct Data(pub Bytes);
 
-/// A 64-bit number. It is a string, because JavaScript and jq would round it.
+/// A 64-bit number. In JSON it is a string, because JavaScript and jq would round it.
 #[derive(Debug)]
 pub struct Digits<T = u64>(pub T);
 
@@ -26,8 +47,31 @@ pub struct EntryView {
     expires_at_ms: Option<u64>,
 }
 
+impl Format {
+    /// Returns one line of JSON, or one map. `data_bytes` estimates the size of its keys and values.
+    pub fn encode(self, value: &impl Serialize, data_bytes: usize) -> Vec<u8> {
+        let mut body = Vec::with_capacity(data_bytes + 256);
+        match self {
+            Format::Json => {
+                serde_json::to_writer(&mut body, value).expect("all field names are strings");
+                body.push(b'\n');
+            }
+            Format::MessagePack => rmp_serde::encode::write_named(&mut body, value).expect("a vector takes any write"),
+        }
+        body
+    }
+
+    /// Returns a successful reply that has no values.
+    pub fn small(self, value: &impl Serialize) -> Reply {
+        Reply::Whole(StatusCode::OK, self.encode(value, 0).into())
+    }
+}
+
 impl Serialize for Data {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        if !serializer.is_human_readable() {
+            return serializer.serialize_bytes(&self.0);
+        }
         match str::from_utf8(&self.0) {
             Ok(text) => serializer.serialize_str(text),
             Err(_) => serializer.collect_map([("hex", hex::encode(&self.0))]),
@@ -35,13 +79,20 @@ impl Serialize for Data {
     }
 }
 
-impl<T: Display> Serialize for Digits<T> {
+impl<T: Display + Serialize> Serialize for Digits<T> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.collect_str(&self.0)
+        if serializer.is_human_readable() {
+            serializer.collect_str(&self.0)
+        } else {
+            self.0.serialize(serializer)
+        }
     }
 }
 
 impl EntryView {
+    /// The field names and numbers of an entry take about this much.
+    pub const OVERHEAD_BYTES: usize = 40;
+
     /// Returns the size of the key and the value.
     pub fn bytes(&self) -> usize {
         self.key.0.len() + self.value.0.len()
@@ -59,23 +110,6 @@ impl From<Entry> for EntryView {
     }
 }
 
-/// Returns one line of JSON. `data_bytes` estimates the size of its keys and values.
-pub fn encode(value: &impl Serialize, data_bytes: usize) -> Vec<u8> {
-    let mut line = Vec::with_capacity(data_bytes + 256);
-    serde_json::to_writer(&mut line, value).expect("all field names are strings");
-    line.push(b'\n');
-    line
-}
-
-pub fn json(status: StatusCode, body: Bytes) -> Response {
-    let mut response = Response::new(Body::from(body));
-    *response.status_mut() = status;
-    let content_type = HeaderValue::from_static("application/json");
-    response.headers_mut().insert(header::CONTENT_TYPE, content_type);
-    response
-}
-
-/// Returns a successful response that has no keys or values.
-pub fn small(value: &impl Serialize) -> Response {
-    json(StatusCode::OK, encode(value, 0).into())
+pub fn is_false(flag: &bool) -> bool {
+    !flag
 }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use base::MonoTime;
+use base::{MonoTime, Ts};
 use client::{Api, ClientOptions, Keyspace, TxnClient};
 use net::listen::{Pipes, Source};
 use parking_lot::Mutex;
@@ -16,7 +16,7 @@ use tokio::sync::OnceCell;
 
 use crate::budget::{Budgets, Share};
 use crate::failure::{Code, Failure};
-use crate::holds::Holds;
+use crate::runs::Runs;
 
 /// A further session replaces another in the cache. That one lives on until its requests and watches have ended.
 const SESSIONS_MAX: usize = 1024;
@@ -45,7 +45,7 @@ pub struct Session {
     pub shares: Arc<Budgets<Share>>,
     /// The greatest timestamp that it has got from PD.
     pub newest_ts: AtomicU64,
-    pub holds: Holds,
+    pub runs: Runs,
     pipes: Pipes,
     api: Api,
     client: OnceCell<TxnClient>,
@@ -81,7 +81,7 @@ impl Sessions {
         let session = Arc::new(Session {
             shares,
             newest_ts: AtomicU64::new(0),
-            holds: Holds::default(),
+            runs: Runs::default(),
             pipes,
             api: key.1.clone().map_or(Api::V1, |name| Api::V2(Keyspace::Name(name))),
             client: OnceCell::new(),
@@ -107,6 +107,12 @@ impl Cached {
 }
 
 impl Session {
+    /// Notes a timestamp from PD, and returns it.
+    pub fn on_issued(&self, ts: Ts) -> Ts {
+        self.newest_ts.fetch_max(ts.0, Ordering::Relaxed);
+        ts
+    }
+
     /// Returns the client, and connects it within `timeout` if necessary.
     pub async fn client(self: &Arc<Self>, timeout: Duration) -> Result<&TxnClient, Failure> {
         if let Some(client) = self.client.get() {

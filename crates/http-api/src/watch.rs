@@ -1,55 +1,55 @@
-//! Streams a watch as server-sent events.
+//! Streams a watch.
 //!
-//! A watch has a small buffer, so that a node can serve many. For a transaction that does not fit, it borrows a large buffer,
-//! starts again from its checkpoint, and returns to the small one afterwards. A task runs it, because the response is not polled
+//! Its buffer takes memory only while it has changes, so that a node can serve many. A task runs it, because its stream is not polled
 //! while the caller does not read.
 
-use std::convert::Infallible;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use axum::body::Body;
-use axum::response::{IntoResponse as _, Response};
 use base::Ts;
 use bytes::Bytes;
-use client::{Change, ChangeBatch, ChangeKind, Checkpoint, KeyRange, Watch, WatchError, WatchOptions};
+use client::{Change, ChangeBatch, ChangeKind, KeyRange, Watch, WatchError, WatchMemory, WatchOptions};
 use futures::{StreamExt as _, stream};
 use net::limits::Reservation;
+use parking_lot::Mutex;
 use serde::Serialize;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
+use crate::budget::{Budgets, Share};
 use crate::call::{Call, UNCOUNTED_BYTES, by_size};
 use crate::failure::{Code, Failure};
 use crate::metrics::WATCHES;
-use crate::response::{self, Data, Digits};
+use crate::response::{Data, Digits, Event, Format, Reply};
 use crate::sessions::Session;
 
-const BUFFER_BYTES: usize = 1 << 20;
-const LARGE_BUFFER_BYTES: usize = 16 << 20;
-/// After this much silence, a comment shows proxies and callers that the connection works.
-const KEEP_ALIVE: Duration = Duration::from_secs(5);
+const BUFFER_BYTES_MAX: usize = 16 << 20;
 /// A watch ends if it waits this long for memory, or for its caller to read.
 const PATIENCE: Duration = Duration::from_secs(30);
-/// The last header keeps nginx from holding events back.
-const HEADERS: [(&str, &str); 3] = [
-    ("content-type", "text/event-stream"),
-    ("cache-control", "no-store"),
-    ("x-accel-buffering", "no"),
-];
+/// The field names and numbers of a change take about this much.
+const CHANGE_OVERHEAD_BYTES: usize = 64;
 
 struct Feed {
     session: Arc<Session>,
-    range: KeyRange,
-    options: WatchOptions,
-    events: mpsc::Sender<Bytes>,
-    _buffer: Reservation,
+    format: Format,
+    buffer: Arc<Buffer>,
+    events: mpsc::Sender<Event>,
+    _admission: Reservation,
+}
+
+/// The memory of one watch.
+struct Buffer {
+    shares: Arc<Budgets<Share>>,
+    held: Mutex<Option<Reservation>>,
+    /// True if its last request has found the budget used up.
+    is_short: AtomicBool,
 }
 
 #[derive(Serialize)]
 struct BatchView {
     changes: Vec<ChangeView>,
-    checkpoint: Option<Digits<Checkpoint>>,
+    checkpoint: Option<String>,
     snapshot: bool,
 }
 
@@ -74,32 +74,34 @@ struct ChangeView {
 }
 
 /// Starts a watch, which ends without an error at `stop`.
-pub async fn start(call: Call, range: KeyRange, mut options: WatchOptions, stop: CancellationToken) -> Result<Response, Failure> {
-    options.buffer_bytes_max = BUFFER_BYTES;
-    let _buffer = call.session.shares.watches.take(BUFFER_BYTES, Duration::ZERO).await?;
-    let watch = call.client().watch(range.clone(), options.clone()).await?;
-    let (events, receiver) = mpsc::channel(1);
+pub async fn start(call: Call, range: KeyRange, mut options: WatchOptions, stop: CancellationToken) -> Result<Reply, Failure> {
+    let _admission = call.session.shares.waits.admit()?;
+    let buffer = Arc::new(Buffer {
+        shares: call.session.shares.clone(),
+        held: Mutex::default(),
+        is_short: AtomicBool::new(false),
+    });
+    options.buffer_bytes_max = BUFFER_BYTES_MAX;
+    options.memory = Some(buffer.clone());
+    let has_snapshot = options.snapshot;
+    let watch = call.client().watch(range, options).await?;
+    let (events, mut receiver) = mpsc::channel(1);
     let feed = Feed {
         session: call.session,
-        range,
-        options,
+        format: call.format,
+        buffer,
         events,
-        _buffer,
+        _admission,
     };
-    tokio::spawn(feed.run(watch, stop));
-    let body = stream::unfold(receiver, |mut receiver| async {
-        let event = tokio::time::timeout(KEEP_ALIVE, receiver.recv()).await;
-        let event = event.unwrap_or(Some(Bytes::from_static(b":\n\n")))?;
-        Some((Ok::<Bytes, Infallible>(event), receiver))
-    });
-    Ok((HEADERS, Body::from_stream(body)).into_response())
+    tokio::spawn(feed.run(watch, has_snapshot, stop));
+    Ok(Reply::Stream(stream::poll_fn(move |cx| receiver.poll_recv(cx)).boxed()))
 }
 
 impl Feed {
-    async fn run(self, watch: Watch, stop: CancellationToken) {
+    async fn run(self, watch: Watch, has_snapshot: bool, stop: CancellationToken) {
         let delivered = async {
-            if let Err(failure) = self.deliver(watch).await {
-                let _best_effort = self.send(event("error", None, &failure.encode())).await;
+            if let Err(failure) = self.deliver(watch, has_snapshot).await {
+                let _best_effort = self.send(Event::Error(failure.encode(self.format).into())).await;
             }
         };
         WATCHES.inc();
@@ -111,8 +113,8 @@ impl Feed {
         WATCHES.dec();
     }
 
-    async fn deliver(&self, mut watch: Watch) -> Result<(), Failure> {
-        if !self.options.snapshot {
+    async fn deliver(&self, mut watch: Watch, has_snapshot: bool) -> Result<(), Failure> {
+        if !has_snapshot {
             let start = ChangeBatch {
                 changes: Vec::new(),
                 checkpoint: watch.checkpoint(),
@@ -120,23 +122,11 @@ impl Feed {
             };
             self.send_batch(start).await?;
         }
-        // The memory of the large buffer, and the commit that needs it.
-        let mut large: Option<(Reservation, Ts)> = None;
         while let Some(next) = watch.next().await {
             match next {
-                Ok(batch) => {
-                    let checkpoint = batch.checkpoint;
-                    self.send_batch(batch).await?;
-                    if let Some(_memory) = large.take_if(|(_, commit_ts)| checkpoint >= *commit_ts) {
-                        watch = self.resume(checkpoint, BUFFER_BYTES).await?;
-                    }
-                }
-                Err(WatchError::TransactionTooLarge { commit_ts, .. }) if large.is_none() => {
-                    large = Some((
-                        self.session.shares.bodies.take(LARGE_BUFFER_BYTES, PATIENCE).await?,
-                        commit_ts,
-                    ));
-                    watch = self.resume(watch.checkpoint(), LARGE_BUFFER_BYTES).await?;
+                Ok(batch) => self.send_batch(batch).await?,
+                Err(WatchError::TransactionTooLarge { .. }) if self.buffer.is_short.load(Ordering::Relaxed) => {
+                    return Err(self.session.shares.watches.busy());
                 }
                 Err(error) => return Err(error.into()),
             }
@@ -144,47 +134,52 @@ impl Feed {
         Ok(())
     }
 
-    async fn resume(&self, checkpoint: Checkpoint, buffer_bytes_max: usize) -> Result<Watch, Failure> {
-        let options = WatchOptions {
-            after: Some(checkpoint),
-            snapshot: false,
-            buffer_bytes_max,
-            ..self.options.clone()
-        };
-        let client = self.session.client(PATIENCE).await?.with_deadline(PATIENCE);
-        Ok(client.watch(self.range.clone(), options).await?)
-    }
-
     async fn send_batch(&self, batch: ChangeBatch) -> Result<(), Failure> {
         let size = |change: &Change| change.key.len() + change.value.len() + change.old_value.as_ref().map_or(0, Bytes::len);
-        let (bytes, snapshot) = (batch.changes.iter().map(size).sum(), batch.snapshot);
+        let bytes = batch.changes.iter().map(|change| size(change) + CHANGE_OVERHEAD_BYTES).sum();
+        let (format, snapshot) = (self.format, batch.snapshot);
         // A caller that resumed in the middle of a snapshot would miss the rest of it.
         let id = Some(batch.checkpoint).filter(|checkpoint| checkpoint.ts > Ts(0) || !snapshot);
         let view = BatchView {
-            changes: batch
-                .changes
-                .into_iter()
-                .map(|change| ChangeView::new(change, snapshot))
-                .collect(),
-            checkpoint: id.map(Digits),
+            changes: Vec::from_iter(batch.changes.into_iter().map(|change| ChangeView::new(change, snapshot))),
+            checkpoint: id.map(|id| id.to_string()),
             snapshot,
         };
-        let encoded = by_size(bytes, move || event("changes", id, &response::encode(&view, bytes))).await?;
-        self.send(encoded).await
+        let body = by_size(format, bytes, move || format.encode(&view, bytes)).await?;
+        let body = match body.len() {
+            ..=UNCOUNTED_BYTES => body.into(),
+            bytes => self.session.shares.responses.take(bytes, PATIENCE).await?.attach(body),
+        };
+        self.send(Event::Changes(id, body)).await
     }
 
-    async fn send(&self, event: Vec<u8>) -> Result<(), Failure> {
-        let event = match event.len() {
-            ..=UNCOUNTED_BYTES => event.into(),
-            bytes => self.session.shares.responses.take(bytes, PATIENCE).await?.attach(event),
-        };
+    async fn send(&self, event: Event) -> Result<(), Failure> {
         let sent = self.events.send_timeout(event, PATIENCE).await;
-        sent.map_err(|_| {
-            Failure::new(
-                Code::Unavailable,
-                "the events were not read in time: resume after the last checkpoint",
-            )
-        })
+        let message = "the events were not read in time: resume after the last checkpoint";
+        sent.map_err(|_| Failure::new(Code::Unavailable, message))
+    }
+}
+
+impl WatchMemory for Buffer {
+    fn resize(&self, bytes: usize) -> bool {
+        let (mut held, share) = (self.held.lock(), &self.shares.watches);
+        let is_resized = match &mut *held {
+            Some(reservation) if bytes > 0 => share.try_grow(reservation, bytes),
+            _ => {
+                *held = (bytes > 0).then(|| share.try_take(bytes)).flatten();
+                bytes == 0 || held.is_some()
+            }
+        };
+        if bytes > 0 {
+            self.is_short.store(!is_resized, Ordering::Relaxed);
+        }
+        is_resized
+    }
+}
+
+impl std::fmt::Debug for Buffer {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Buffer").finish_non_exhaustive()
     }
 }
 
@@ -203,10 +198,4 @@ impl ChangeView {
             expired: change.is_expiry,
         }
     }
-}
-
-/// `line` has its newline. The ID follows it, so that a script never stores the ID of data that was cut short.
-fn event(name: &str, id: Option<Checkpoint>, line: &[u8]) -> Vec<u8> {
-    let id = id.map(|id| format!("id: {id}\n")).unwrap_or_default();
-    [b"event: ", name.as_bytes(), b"\ndata: ", line, id.as_bytes(), b"\n"].concat()
 }

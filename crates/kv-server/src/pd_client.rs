@@ -159,6 +159,11 @@ pub trait PdLink: Send + Sync + 'static {
     /// Returns the last of `count` consecutive timestamps that are allocated after this call starts.
     async fn timestamp_range(&self, count: u32, deadline: MonoTime) -> Result<Ts, Error>;
 
+    /// Like [`PdLink::timestamp_range`], if PD's leader is in this process and need not wait.
+    fn try_timestamp_range(&self, _count: u32) -> Option<Ts> {
+        None
+    }
+
     /// Returns the jumps of the TSO, which cover the timestamps issued before the call. TiKV's PD has none.
     async fn clock_map(&self, deadline: MonoTime) -> Result<Option<ClockMap>, Error>;
 
@@ -183,6 +188,8 @@ pub struct StorePd {
     cluster: ClusterId,
     stores: Mutex<BTreeMap<StoreId, Store>>,
     ignores_deadlines: AtomicBool,
+    /// The PD member in this process.
+    own_member: Option<pd::Handle>,
 }
 
 enum Link {
@@ -218,7 +225,15 @@ impl StorePd {
             },
             stores: Mutex::default(),
             ignores_deadlines: AtomicBool::new(false),
+            own_member: None,
         }
+    }
+
+    /// Takes timestamps without a request while `member`, which runs in this process, leads this cluster.
+    #[must_use]
+    pub fn with_own_member(self, member: Option<pd::Handle>) -> StorePd {
+        let own_member = member.filter(|member| member.cluster() == self.cluster);
+        StorePd { own_member, ..self }
     }
 
     /// Connects over the network, waiting until `deadline` for a member to respond. `endpoints` lists some members as `host:port`
@@ -257,6 +272,7 @@ impl StorePd {
             link: Link::Remote(remote),
             stores: Mutex::default(),
             ignores_deadlines: AtomicBool::new(false),
+            own_member: None,
         }
     }
 
@@ -435,7 +451,14 @@ impl PdLink for StorePd {
         }
     }
 
+    fn try_timestamp_range(&self, count: u32) -> Option<Ts> {
+        self.own_member.as_ref()?.try_timestamps(count)
+    }
+
     async fn timestamp_range(&self, count: u32, deadline: MonoTime) -> Result<Ts, Error> {
+        if let Some(last) = self.try_timestamp_range(count) {
+            return Ok(last);
+        }
         match self.request_pd(Request::Tso { count }, deadline).await? {
             Reply::Timestamps { last, .. } => Ok(last),
             other => mismatch(other),

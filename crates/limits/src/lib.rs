@@ -28,6 +28,8 @@ pub const BATCH_RESPONSE_BYTES: usize = 256 << 10;
 pub const STREAM_COMMANDS_MAX: usize = 1024;
 /// A separate limit for pessimistic lock requests, which may wait for the lock holder's later command on the same stream.
 pub const STREAM_LOCKS_MAX: usize = 8192;
+/// The maximum number of waiters for leases on a store. They count against no other limit on requests.
+pub const LEASE_WAITERS_MAX: usize = 65_536;
 /// The maximum number of requests in flight in the process. Further ones wait, and are then rejected.
 pub const REQUESTS_MAX: usize = 16_384;
 /// How long a request waits for admission before it is rejected.

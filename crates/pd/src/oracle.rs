@@ -107,6 +107,15 @@ impl<T> Oracle<T> {
         effects
     }
 
+    /// Returns the last of `count` new timestamps, unless a request for them would wait or fail.
+    pub fn try_issue(&mut self, now: MonoTime, wall: WallTime, count: u32) -> (Option<Ts>, Effects<T>) {
+        let is_next = self.paused.is_empty() && self.assigned.is_empty();
+        let may_issue = self.is_ready() && self.has_lease(now) && is_next && (1..=tso::BATCH_MAX).contains(&count);
+        let (last, mut effects) = (may_issue.then(|| self.tso.grant(now, wall, count)), Effects::default());
+        self.maybe_reserve(&mut effects);
+        (last.flatten(), effects)
+    }
+
     /// Handles the log's events, which the machine must get too.
     pub fn on_log(&mut self, now: MonoTime, wall: WallTime, events: &[LogEvent]) -> Effects<T> {
         let mut effects = Effects::default();

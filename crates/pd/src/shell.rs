@@ -23,7 +23,7 @@ use std::sync::{Arc, Weak};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use base::{ClusterId, MonoTime, WallTime};
+use base::{ClusterId, MonoTime, Ts, WallTime};
 use parking_lot::{Condvar, Mutex};
 use proto::ferrite_pd::{self as record, GroupBatch, GroupMessage};
 
@@ -187,6 +187,11 @@ impl Handle {
     /// for timestamps.
     pub fn submit(&self, request: impl Into<Request>, callback: Callback) {
         self.submit_for(None, request.into(), callback);
+    }
+
+    /// Returns the last of `count` new timestamps, if this member leads and can issue them without a wait.
+    pub fn try_timestamps(&self, count: u32) -> Option<Ts> {
+        self.inbox.timestamps.try_issue(&self.inbox.clock, count)
     }
 
     /// Like [`Handle::submit`], for a caller that may time out or disconnect. A cancelled request fails with [`Error::Busy`].

@@ -90,7 +90,7 @@ const ROLLBACK: &[&str] = &[
     "message_lost",
 ];
 
-const FEEDS: [&str; 15] = [
+const FEEDS: [&str; 16] = [
     "feed_checked",
     "feed_commit_live",
     "feed_commit_scanned",
@@ -103,6 +103,7 @@ const FEEDS: [&str; 15] = [
     "feed_congested",
     "feed_pushed_transaction",
     "feed_resolved_hibernated_region",
+    "feed_awaited_writes",
     "feed_stayed_in_idle_set",
     "feed_left_idle_set",
     "feed_leader_replaced_unnoticed",
@@ -135,6 +136,9 @@ const APPS: &[&str] = &[
     "committed_in_one_step",
     "revalidated_by_changes",
     "batches_grouped",
+    "store_took_read_ts",
+    "spare_outdated",
+    "lease_waiter_woken",
 ];
 
 const FLASHBACK: [&str; 4] = [

@@ -91,11 +91,15 @@ impl Bug {
                 raftstore::injected_bugs::Bug::LogAfterSnapshotNotKept | raftstore::injected_bugs::Bug::StalledReceiverHoldsSlots,
             ) => Workload::Absence,
             Bug::Raft(_) => Workload::All,
-            Bug::Feed(_) => Workload::Feeds,
+            Bug::Feed(_) | Bug::Storage(storage::injected_bugs::Bug::AwaitedCheckSkipsWrites) => Workload::Feeds,
             Bug::Client(_)
+            | Bug::Storage(
+                storage::injected_bugs::Bug::FirstReadReusesTimestamp | storage::injected_bugs::Bug::ReleaseWakesNobody,
+            )
             | Bug::Txn(
                 txn::injected_bugs::Bug::BatchAppliedTwice
                 | txn::injected_bugs::Bug::FailedBatchForgotten
+                | txn::injected_bugs::Bug::SpareIssuedTwice
                 | txn::injected_bugs::Bug::CommitAfterExpiry
                 | txn::injected_bugs::Bug::OneStepMissesWritesInFlight
                 | txn::injected_bugs::Bug::ExpiryUncoversOlderValue,

@@ -1,7 +1,7 @@
 //! Runs a store's change feeds: it gives the [`Hub`] its events, and executes its effects.
 //!
 //! Appliers, sessions and tasks post events to the `Inbox`, which never makes them wait. One task steps the hub, on a thread that
-//! may block. `check` confirms leaders for resolved timestamps, `scans` runs incremental scans, `journal` maintains the raw
+//! may block unless the step is quick. `check` confirms leaders for resolved timestamps, `scans` runs incremental scans, `journal` maintains the raw
 //! journal, and `breaks` maintains the breaks in history.
 
 mod breaks;
@@ -33,7 +33,7 @@ use crate::stamps::Stamper;
 use crate::txn::Txn;
 use crate::txn::sweep::Sweep;
 
-/// The pause after a step that had events. It lets a busy store handle many batches per wake-up and per message.
+/// The pause after a step with batches, unless the store has a watch. It lets a busy store handle many batches per wake-up and per message.
 const STEP_PAUSE: Duration = Duration::from_millis(5);
 
 /// A consumer that reads nothing of its backlog for this long loses its stream.
@@ -158,14 +158,21 @@ impl Feeds {
         let mut wake_at = None;
         loop {
             let (feeds, events) = (self.clone(), self.inbox.take(wake_at).await);
-            let had_events = !events.is_empty();
-            let Some(effects) = runtime::unblock(move || feeds.hub.lock().step(runtime::now(), events)).await else {
+            let is_quick = feeds.hub.lock().is_quick(&events);
+            let step = move || feeds.hub.lock().step(runtime::now(), events);
+            let effects = if is_quick {
+                Some(step())
+            } else {
+                runtime::unblock(step).await
+            };
+            let Some(effects) = effects else {
                 // The step panicked, or the runtime is shutting down.
                 return self.stop();
             };
+            let may_pause = effects.may_pause;
             wake_at = effects.wake_at;
             self.apply_effects(effects);
-            if had_events {
+            if may_pause {
                 runtime::sleep(STEP_PAUSE).await;
             }
         }

@@ -7,6 +7,12 @@ base::injected_bugs! {
         SwapWithoutLatch = "swap-without-latch",
         /// A read does not raise `max_ts`, so an async commit can land below it.
         ReadNotRecorded = "read-not-recorded",
+        /// A read without a timestamp gets the store's latest one, instead of a new one from PD.
+        FirstReadReusesTimestamp = "first-read-reuses-timestamp",
+        /// A release wakes no waiter for the lease.
+        ReleaseWakesNobody = "release-wakes-nobody",
+        /// A feed that has waited for the commits below a consumer's timestamp ignores the other writes in flight.
+        AwaitedCheckSkipsWrites = "awaited-check-skips-writes",
         /// A follower read does not wait until the leader's read index is applied.
         FollowerReadBeforeApply = "follower-read-before-apply",
         /// A stale read does not wait until the index of the resolved timestamp is applied.

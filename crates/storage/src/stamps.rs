@@ -41,6 +41,8 @@ pub struct Stamper {
     concurrency: Arc<ConcurrencyManager>,
     inbox: Arc<Inbox>,
     in_flight: Mutex<InFlight>,
+    /// Notified when a write is no longer in flight.
+    ended: tokio::sync::Notify,
     /// The number of requests that were sent to the TSO.
     requests: AtomicU64,
     /// The number and the result of the last successful request. Held during a request.
@@ -67,6 +69,7 @@ pub struct Stamp {
 impl Drop for Stamp {
     fn drop(&mut self) {
         self.stamper.in_flight.lock().writes.remove(&self.id);
+        self.stamper.ended.notify_waiters();
     }
 }
 
@@ -85,6 +88,7 @@ impl Stamper {
             concurrency,
             inbox,
             in_flight: Mutex::default(),
+            ended: Default::default(),
             requests: AtomicU64::new(0),
             last: tokio::sync::Mutex::default(),
         }
@@ -127,6 +131,20 @@ impl Stamper {
     /// Returns, for each write in flight, its region and a timestamp below its own.
     pub(crate) fn in_flight(&self) -> Vec<(RegionId, Ts)> {
         self.in_flight.lock().writes.values().copied().collect()
+    }
+
+    /// Waits for the writes in flight that concern `region` and may be dated at or before `ts`. Returns false at `until`.
+    pub(crate) async fn wait_for_writes(&self, region: RegionId, ts: Ts, until: MonoTime) -> bool {
+        let is_earlier = |(of, below): &(RegionId, Ts)| [region, feed_state::STORE].contains(of) && *below < ts;
+        loop {
+            let ended = self.ended.notified();
+            if !self.in_flight.lock().writes.values().any(is_earlier) {
+                return true;
+            }
+            if runtime::timeout_at(until, ended).await.is_none() {
+                return false;
+            }
+        }
     }
 
     /// Returns the latest timestamp that the TSO has issued to this stamper.

@@ -14,8 +14,10 @@ use proto::ferrite_raft::Cause;
 use crate::key::Key;
 use crate::lock::{Lock, LockKind};
 
-/// The TTL that a reader sees in a batch's in-memory lock.
-const LOCK_TTL_MS: u64 = 3000;
+/// The TTL that a reader sees in a batch's in-memory lock. It counts from the start timestamp, which may be a spare.
+const LOCK_TTL_MS: u64 = base::apply::SPARE_AGE_MAX.as_millis() as u64 + 3000;
+/// The timestamps that one batch can ask for.
+pub const SPARES_MAX: u32 = 16;
 
 /// Batches that are evaluated in order and written as one entry. A client's command has one, and the scheduler adds the others.
 #[derive(Clone, Debug, PartialEq)]
@@ -38,6 +40,10 @@ pub struct Batch {
     pub txn_source: u64,
     /// The commit timestamps that the keys allow which the batch has prewritten elsewhere. With any other, it is rolled back.
     pub commit_ts_range: RangeInclusive<Ts>,
+    /// No other attempt with `start_ts` can apply, so the batch may be [outdated](Verdict::Outdated).
+    pub is_spare: bool,
+    /// The number of timestamps to get for the client's next batch.
+    pub spare_count: u32,
 }
 
 #[derive(Clone, Debug, PartialEq)]
@@ -77,6 +83,8 @@ pub enum Verdict {
     },
     /// A status check rolled the batch back before it ran, or it has missed [`Batch::commit_ts_range`].
     RolledBack,
+    /// Its primary key has too many records since its spare start timestamp, so it was not evaluated.
+    Outdated,
     /// A break in history may have erased the record of an earlier attempt.
     Unknown { cause: Cause, at: Ts },
 }
@@ -100,6 +108,8 @@ impl Apply {
             "an atomic batch has two mutations of one key"
         } else if !batch.start_ts.is_some() || batch.start_ts == Ts::MAX {
             "the timestamp of an atomic batch must come from the placement driver"
+        } else if batch.spare_count > SPARES_MAX {
+            "an atomic batch can ask for at most 16 timestamps"
         } else {
             return Ok(Apply {
                 keys: batch.keys().cloned().collect(),
@@ -133,6 +143,11 @@ impl Apply {
 
     pub fn updates(&self) -> impl Iterator<Item = &Update> {
         self.batches.iter().flat_map(|batch| &batch.updates)
+    }
+
+    /// Returns the number of timestamps that the batches need. The spares follow all commit timestamps.
+    pub(crate) fn timestamp_count(&self) -> u32 {
+        self.batches.iter().map(|batch| 1 + batch.spare_count).sum()
     }
 
     pub(crate) fn start_timestamps(&self) -> impl Iterator<Item = Ts> {

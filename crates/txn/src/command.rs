@@ -431,7 +431,11 @@ pub enum Output {
         commit_ts: Ts,
     },
     Prewritten(Prewritten),
-    Applied(Verdict),
+    /// `spare` is the first of the timestamps that the batch has asked for.
+    Applied {
+        verdict: Verdict,
+        spare: Option<Ts>,
+    },
     /// In the order of the request's keys.
     PessimisticLocked(Vec<LockResult>),
     /// The lock's TTL in milliseconds, counted from the physical part of `start_ts`.

@@ -41,6 +41,8 @@ base::injected_bugs! {
         ExpiryUncoversOlderValue = "expiry-uncovers-older-value",
         /// An atomic batch does not look for the record of an earlier attempt.
         BatchAppliedTwice = "batch-applied-twice",
+        /// The batches of a group get the same spare start timestamp.
+        SpareIssuedTwice = "spare-issued-twice",
         /// An atomic batch that fails leaves no record.
         FailedBatchForgotten = "failed-batch-forgotten",
         /// A prewrite ignores the expiry of a value that its transaction has read.

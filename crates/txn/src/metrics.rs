@@ -103,8 +103,11 @@ fn commit_protocol(result: &Result<Output>) -> Option<&'static str> {
 
 fn outcome(result: &Result<Output>) -> &'static str {
     match result {
-        Ok(Output::Applied(Verdict::Failed { error: None, .. })) => "check_failed",
-        Ok(Output::Applied(Verdict::Failed { .. } | Verdict::RolledBack | Verdict::Unknown { .. })) => "refused",
+        Ok(Output::Applied { verdict, .. }) => match verdict {
+            Verdict::Committed { .. } => "ok",
+            Verdict::Failed { error: None, .. } => "check_failed",
+            Verdict::Failed { .. } | Verdict::RolledBack | Verdict::Outdated | Verdict::Unknown { .. } => "refused",
+        },
         Ok(_) => "ok",
         Err(Error::Locked(_)) => "locked",
         Err(Error::WriteConflict { .. }) => "conflict",

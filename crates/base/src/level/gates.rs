@@ -64,3 +64,15 @@ pub const SECURITY_RECORD: Gate = Gate {
     level: ClusterLevel(7),
     feature: "a choice about the cluster's grants or encryption",
 };
+
+/// A store takes the timestamp of a first read, and gives out the start timestamps of later batches.
+pub const STORE_TIMESTAMPS: Gate = Gate {
+    level: ClusterLevel(7),
+    feature: "a call without a request to PD",
+};
+
+/// The waiters for a lock queue in the store that leads its key.
+pub const LEASE_QUEUES: Gate = Gate {
+    level: ClusterLevel(7),
+    feature: "waiting in line for a lock",
+};

@@ -20,6 +20,8 @@ pub struct CommitToken {
     pub(crate) primary: Bytes,
     /// The same key in user form, if the token was issued before its write, and so has several timestamps.
     pub(crate) reserved_for: Option<Bytes>,
+    /// See [`CommitToken::into_spare`].
+    pub(crate) is_spare: bool,
 }
 
 /// The version of the text form.
@@ -37,6 +39,14 @@ impl CommitToken {
     #[doc(hidden)]
     pub fn template(&self) -> String {
         format!("{RESERVED_PREFIX}-*-{}", self.checked_fields())
+    }
+
+    /// For Ferrite's HTTP API: declares that only one request has this token. If the token is old, its write may then fail with
+    /// [`ErrorCode::BelowSafePoint`] instead of searching for the records of others.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn into_spare(self) -> CommitToken {
+        CommitToken { is_spare: true, ..self }
     }
 
     /// Returns the cause of an error after [`Outcome::TooOld`](crate::Outcome::TooOld).
@@ -66,6 +76,7 @@ impl CommitToken {
                 .concat()
                 .into(),
             reserved_for: reserved_for.map(Bytes::from),
+            is_spare: false,
         };
         checked.eq_ignore_ascii_case(&token.checked_fields()).then_some(token)
     }
@@ -113,6 +124,7 @@ mod tests {
             start_ts: Ts(450),
             primary: Bytes::from_static(primary),
             reserved_for: None,
+            is_spare: false,
         }
     }
 

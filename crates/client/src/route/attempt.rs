@@ -17,7 +17,7 @@ use tracing::{Instrument as _, Span};
 use super::Router;
 use crate::Error;
 use crate::cache::{Region, Step};
-use crate::call::Call;
+use crate::call::{Call, Lane};
 use crate::error::ErrorCode;
 use crate::error::{is_rejection, was_not_sent};
 use crate::metrics::RequestOutcome;
@@ -40,6 +40,8 @@ struct Attempt {
     effect: Effect,
     /// True for a follower read or stale read.
     is_replica_read: bool,
+    /// True if a slow response is a reason to look for another leader.
+    doubts_leader: bool,
     began: MonoTime,
     timeout: Duration,
 }
@@ -56,10 +58,10 @@ impl Attempt {
 
     /// Returns how long to wait before the first leader check.
     fn initial_timeout(&self) -> Duration {
-        if self.is_replica_read {
-            self.timeout
-        } else {
+        if self.doubts_leader {
             self.timeout.min(LEADER_CHECK_AFTER)
+        } else {
+            self.timeout
         }
     }
 }
@@ -103,7 +105,7 @@ impl Router {
         }
         let counted = self.jitter.counters.begin(R::COMMAND);
         let span = attempt.span(R::COMMAND, region);
-        let (sent, mut progress) = attempt.store.send(request, bytes, call.take_broken(), call.is_urgent);
+        let (sent, mut progress) = attempt.store.send(request, bytes, call.take_broken(), call.lane);
         let mut sent = pin!(sent.instrument(span));
         let response = match runtime::timeout(attempt.initial_timeout(), &mut sent).await {
             Ok(response) => response.map_err(Failure::Rpc),
@@ -184,6 +186,7 @@ impl Router {
             store,
             effect,
             is_replica_read,
+            doubts_leader: !is_replica_read && call.lane != Lane::Waiting,
             began: runtime::now(),
             // A hung follower must leave time for a retry on the leader.
             timeout: if is_replica_read { left / 2 } else { left },

@@ -4,6 +4,7 @@
 //! (`in_store`). If it has a counter, that counter's store evaluates a part, and decides the outcome (`hot_counter`). Otherwise the
 //! client evaluates it, in a transaction that locks the mutated keys (`in_transaction`). A batch can depend on earlier reads
 //! (`after_reads`). Each way can take its start timestamps from a commit token that the caller already has (`reserved`).
+//! `in_store` otherwise takes one of the `spares`.
 
 mod after_reads;
 mod batch;
@@ -12,6 +13,7 @@ mod hot_counter;
 mod in_store;
 mod in_transaction;
 mod reserved;
+mod spares;
 
 use base::Ts;
 use base::apply::CounterError;
@@ -19,10 +21,11 @@ use base::apply::CounterError;
 use self::after_reads::{EarlierReads, with_overwritten_keys};
 use self::batch::Batch;
 pub use self::batch::{Check, Mutation};
-pub use self::hold::Hold;
+pub(super) use self::hold::Hold;
 pub(super) use self::in_store::wire_check;
 use self::in_transaction::Attempts;
 use self::reserved::Starts;
+pub(super) use self::spares::Spares;
 use super::TxnClient;
 use super::lease::is_guard;
 use crate::call::Call;

@@ -34,10 +34,7 @@ impl Router {
 impl TxnClient {
     /// Returns the current entry of `key`, or `None` if it does not exist.
     pub async fn get_entry(&self, key: impl Into<Bytes>) -> Result<Option<Entry>, Error> {
-        let (router, mut call) = (&self.core.router, self.call());
-        let keys = [router.form.wire(key.into())].into();
-        let snapshot = self.snapshot(router.pd.timestamp_within(&mut call).await?);
-        Ok(snapshot.entries_wire(&mut call, keys).await?.pop())
+        Ok(self.present().batch_get_entries([key.into()]).await?.pop())
     }
 }
 
@@ -59,7 +56,7 @@ impl Snapshot {
         scan::pairs(EntryPages(self.with_commit_ts(true)), cursor)
     }
 
-    pub(super) async fn entries_wire(&self, call: &mut Call, keys: BTreeSet<Bytes>) -> Result<Vec<Entry>, Error> {
+    async fn entries_wire(&self, call: &mut Call, keys: BTreeSet<Bytes>) -> Result<Vec<Entry>, Error> {
         let pairs = self.with_commit_ts(true).batch_get_wire(call, keys).await?;
         self.router().user_entries(pairs)
     }

@@ -14,7 +14,7 @@ use proto::kvrpcpb;
 use super::Core;
 use super::key_error::check;
 use crate::Error;
-use crate::call::Call;
+use crate::call::{Call, Lane};
 use crate::route::PARTS_AT_ONCE;
 
 /// Other clients may roll a transaction back after this long without a heartbeat. Readers wait at most this long, so it is below
@@ -117,7 +117,7 @@ impl Core {
             ..Default::default()
         };
         let mut call = Call::begin(ttl.grace, &self.router.jitter);
-        call.is_urgent = true;
+        call.lane = Lane::Urgent;
         match self.router.single(&mut call, primary, request).await {
             // The primary lock may not exist yet, or may be gone. The transaction's own requests report that.
             Ok(response) => drop(check(response.error)),

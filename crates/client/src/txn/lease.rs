@@ -15,26 +15,25 @@
 //! expired or was deleted, no delayed request can bring it back. All guarded writes of one holder therefore commit before the next
 //! holder's token. None of this depends on the client's clock, which only decides when `keeper` renews and reports a loss.
 //!
-//! Waiters read the key at intervals. A watch would need such a timer anyway, because it reports an expiry only after the sweep.
+//! Each attempt first waits in the key's `line`, which is only advice about when to try.
 
 mod keeper;
+mod line;
 
 use std::time::Duration;
 
+use base::Ts;
 use base::apply::Condition;
 use base::lease::{self, VALUE_BYTES_MAX, encode_record};
-use base::{Ts, runtime};
 use bytes::Bytes;
 
 use self::keeper::{Claim, Keeper};
+pub use self::line::Place;
 use super::{Check, TxnClient};
-use crate::{Error, Hint};
+use crate::Error;
 
 const TTL_MIN: Duration = Duration::from_millis(100);
 const TTL_MAX: Duration = Duration::from_secs(24 * 3600);
-/// A waiter's interval doubles between these bounds. It pauses for half of that to all of it.
-const POLL_MS_MIN: usize = 10;
-const POLL_MS_MAX: usize = 400;
 
 /// The settings of [`TxnClient::lock`].
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -96,8 +95,8 @@ impl LeaseOptions {
 }
 
 impl TxnClient {
-    /// Waits until `key` is free, and acquires it. It also waits while the cluster is unavailable. Waiters are not served in
-    /// order, and a lock is not reentrant. If the future is dropped, anything that it has acquired is released.
+    /// Waits until `key` is free, and acquires it. It also waits while the cluster is unavailable. Waiters are served in order of
+    /// arrival, and a lock is not reentrant. If the future is dropped, anything that it has acquired is released.
     ///
     /// # Errors
     /// After [`LeaseOptions::wait`], it fails with [`Error::Locked`] or with the last temporary error. [`Error::Refused`] can mean
@@ -126,31 +125,21 @@ impl TxnClient {
     }
 
     async fn wait_for_lease(&self, key: Bytes, options: &LeaseOptions) -> Result<Lease, Error> {
-        let (began, mut jitter, mut poll_ms) = (runtime::now(), self.call(), POLL_MS_MIN);
+        let mut place = self.place_in_line(key.clone(), None, options.wait);
         loop {
-            let error = match self.acquire(&key, options).await {
-                Err(error) if matches!(error.hint(), Hint::Retry | Hint::RetryTransaction) => error,
-                ended => return ended,
-            };
-            let left = options.wait.saturating_sub(runtime::now().since(began));
-            if left.is_zero() {
-                return Err(error);
+            let id = place.wait().await?;
+            match self.acquire(&key, id, options).await {
+                Ok(lease) => {
+                    place.hand_over();
+                    return Ok(lease);
+                }
+                Err(error) => place.pause_after(error).await?,
             }
-            if !matches!(error, Error::Locked { .. }) {
-                tracing::warn!(error = %base::log::chain(&error), "retry the acquisition of a lease");
-            }
-            let pause = Duration::from_millis((poll_ms - jitter.draw(poll_ms / 2)) as u64);
-            runtime::sleep(pause.min(left)).await;
-            poll_ms = POLL_MS_MAX.min(2 * poll_ms);
         }
     }
 
-    /// Makes one attempt. It reads first, so that waiters do not queue with the holder's renewals.
-    async fn acquire(&self, key: &Bytes, options: &LeaseOptions) -> Result<Lease, Error> {
-        let id = self.timestamp().await?;
-        if let Some(record) = self.snapshot(id).get(key.clone()).await? {
-            return Err(taken(key, &record));
-        }
+    /// Makes one attempt.
+    async fn acquire(&self, key: &Bytes, id: Ts, options: &LeaseOptions) -> Result<Lease, Error> {
         let claim = Claim {
             client: self.clone(),
             key: key.clone(),

@@ -35,6 +35,7 @@ mod options;
 mod outbox;
 mod outcome;
 mod plan;
+mod present;
 mod reads;
 mod resolve;
 mod run;
@@ -56,21 +57,21 @@ use futures::future::BoxFuture;
 use futures::{StreamExt, TryStreamExt};
 use tls::Dialer;
 
-pub use apply::{Applied, Check, Committed, Hold, Mutation};
+pub use apply::{Applied, Check, Committed, Mutation};
 pub use gc::GcPolicy;
 pub use gc::ranges::ranges_to_scan;
-pub use lease::{Lease, LeaseOptions};
+pub use lease::{Lease, LeaseOptions, Place};
 pub use options::{LockWait, TxnOptions};
 pub use outcome::Outcome;
-pub use run::{Run, RunOptions, RunStep};
+pub use present::Present;
+pub use run::{RemoteCommit, RemoteRun, Run, RunOptions, RunStep};
 pub use snapshot::Snapshot;
 #[doc(hidden)]
 pub use stale::RecoveryPoint;
 pub use transaction::{Savepoint, Transaction};
-pub use turns::TurnReply;
 
 use crate::cache::Region;
-use crate::call::Call;
+use crate::call::{Call, Lane};
 use crate::keys::{KeyRange, Mode};
 use crate::pd::Pd;
 use crate::retry::Cause;
@@ -88,8 +89,7 @@ pub struct TxnClient {
     /// The time limit for each call.
     deadline: Duration,
     isolation: Isolation,
-    /// See [`Call::is_urgent`].
-    is_urgent: bool,
+    lane: Lane,
     watches: Arc<HubSlot>,
     closer: Closer,
 }
@@ -104,6 +104,7 @@ pub(crate) struct Core {
     /// The keys that batches have checked, and recently were not allowed to lock.
     unlockable: contention::Contention,
     turns: parking_lot::Mutex<turns::Turns>,
+    spares: apply::Spares,
 }
 
 impl TxnClient {
@@ -119,7 +120,7 @@ impl TxnClient {
         Ok(TxnClient {
             deadline: options.deadline,
             isolation: options.isolation,
-            is_urgent: false,
+            lane: Lane::Ordinary,
             watches: Arc::default(),
             closer: Closer::default(),
             core: Arc::new(Core {
@@ -130,6 +131,7 @@ impl TxnClient {
                 contention: Default::default(),
                 unlockable: Default::default(),
                 turns: Default::default(),
+                spares: Default::default(),
             }),
         })
     }
@@ -262,13 +264,6 @@ impl TxnClient {
         self.closer.close();
     }
 
-    /// Lets later watches of this client and its clones keep the changes that exceed their buffer in an encrypted temporary file.
-    /// A backlog is then fetched once instead of once per buffer. The file is in `TMPDIR`, and takes at most half of the free
-    /// space there.
-    pub fn spill_watches_to_disk(&self) {
-        self.watches.allow_spilling();
-    }
-
     /// For Ferrite's own tools: declares the watches of this client and its clones to be those of `follower`. Breaks in
     /// history then do not end them, so the caller must handle `Watch::breaks` after each batch.
     #[doc(hidden)]
@@ -305,7 +300,7 @@ impl TxnClient {
 
     fn call(&self) -> Call {
         let mut call = Call::begin(self.deadline, &self.core.router.jitter);
-        call.is_urgent = self.is_urgent;
+        call.lane = self.lane;
         call
     }
 }

@@ -72,6 +72,7 @@ impl Core {
             start_ts,
             primary,
             reserved_for: None,
+            is_spare: false,
         }
     }
 

@@ -29,6 +29,8 @@ pub(crate) struct Plan {
     pub steps: Vec<Step>,
     pub async_commit: bool,
     pub one_phase: bool,
+    /// In one phase, the store takes the commit timestamp from PD even if there is nothing to validate.
+    pub needs_new_ts: bool,
     /// Async commit and 1PC fall back to 2PC above this.
     pub commit_ts_max: Ts,
     /// 2PC aborts above this.
@@ -109,6 +111,7 @@ impl Plan {
             steps: mutations.into_iter().map(step).collect(),
             async_commit: false,
             one_phase: false,
+            needs_new_ts: false,
             commit_ts_max: Ts(0),
             commit_ts_limit: Ts::MAX,
             commit_ts_min: Ts(start_ts.max(for_update_ts).0 + 1),
@@ -131,9 +134,9 @@ impl Plan {
         Ts::compose(now_ms.max(self.commit_ts_min.physical_ms()) + wait.as_millis() as u64, 0)
     }
 
-    /// Returns true if the store is asked to validate and commit.
+    /// Returns true if the store is asked to take a timestamp, validate and commit.
     pub fn is_one_step(&self) -> bool {
-        self.one_phase && !self.validation.is_empty()
+        self.one_phase && (self.needs_new_ts || !self.validation.is_empty())
     }
 
     /// Sets the bound of async commit and 1PC, where zero is none, and the limit of all protocols.
@@ -259,7 +262,7 @@ impl Plan {
             } else {
                 Vec::new()
             },
-            try_one_pc: is_whole && self.one_phase && self.validation.is_empty(),
+            try_one_pc: is_whole && self.one_phase && !self.is_one_step(),
             ferrite_reads: (is_whole && self.is_one_step()).then(|| Box::new(self.validation.to_wire())),
             // If all keys are locked at once, each ends with a record at which a search stops.
             ferrite_conflicts_after: if is_whole && holds_primary {

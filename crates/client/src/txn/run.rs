@@ -6,12 +6,16 @@
 //! An attempt is followed by another one only if it can never commit: it did not start its commit, the commit failed with a
 //! definite error, or `outcome` has made its rollback durable.
 
+mod remote;
+
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use base::{Ts, lease, runtime};
+use bytes::Bytes;
 
+pub use self::remote::{RemoteCommit, RemoteRun};
 use super::advance::AdvanceLocks;
 use super::commit::{Doubt, Failed};
 use super::locks::FAIR_KEYS_MAX;
@@ -262,9 +266,7 @@ impl Run {
     }
 
     async fn commit_attempt(&mut self, txn: Transaction, subjects: &Subjects) -> Result<RunStep, Error> {
-        // The locks depend on the last two attempts.
-        let locks_soon = !self.options.txn.pessimistic && self.conflicts.saturating_add(2) >= self.options.lock_after;
-        let keys = locks_soon.then(|| txn.wire_keys());
+        let keys = self.locks_soon().then(|| txn.wire_keys());
         let Failed { mut error, doubt } = match txn.try_commit().await {
             Ok(commit_ts) => return Ok(RunStep::Committed(commit_ts)),
             Err(failed) => failed,
@@ -278,21 +280,30 @@ impl Run {
             }
         }
         if error.hint() == Hint::RetryTransaction {
-            self.conflicts = self.conflicts.saturating_add(1);
-            let conflict = match &error {
-                Error::WriteConflict { key, .. } => Some(self.client.core.router.form.wire(key.clone())),
-                _ => None,
-            };
-            if let Some(seat) = &self.seat {
-                seat.on_conflict(subjects, conflict.as_ref());
-            }
-            if let Some(keys) = keys {
-                self.advance
-                    .on_conflict(keys, conflict, self.conflicts > self.options.lock_after);
-            }
+            self.on_conflict(&error, subjects, keys);
         }
         self.retry_after(error).await?;
         Ok(RunStep::Retry)
+    }
+
+    /// Returns true if the keys of this attempt matter for locks in advance, which depend on the last two attempts.
+    fn locks_soon(&self) -> bool {
+        !self.options.txn.pessimistic && self.conflicts.saturating_add(2) >= self.options.lock_after
+    }
+
+    fn on_conflict(&mut self, error: &Error, subjects: &Subjects, keys: Option<BTreeSet<Bytes>>) {
+        self.conflicts = self.conflicts.saturating_add(1);
+        let conflict = match error {
+            Error::WriteConflict { key, .. } => Some(self.client.core.router.form.wire(key.clone())),
+            _ => None,
+        };
+        if let Some(seat) = &self.seat {
+            seat.on_conflict(subjects, conflict.as_ref());
+        }
+        if let Some(keys) = keys {
+            self.advance
+                .on_conflict(keys, conflict, self.conflicts > self.options.lock_after);
+        }
     }
 
     /// Tries until the deadline of the run, and at least once. The commit has usually used up its own deadline.

@@ -33,6 +33,8 @@ pub struct Snapshot {
     from: ReadFrom,
     /// True if a program has chosen the timestamp.
     may_be_ahead: bool,
+    /// True if it has no timestamp, and the store takes one for each request.
+    takes_ts: bool,
     /// Set for a reader of stale data. Its keys are in wire form.
     point: Option<Arc<RecoveryPoint>>,
     /// Whether batch gets and scans ask for commit timestamps.
@@ -58,6 +60,7 @@ impl Snapshot {
             deadline,
             from: ReadFrom::Leader,
             may_be_ahead: false,
+            takes_ts: false,
             point: None,
             needs_commit_ts: false,
             validated: None,
@@ -83,6 +86,15 @@ impl Snapshot {
     /// this state, in Unix milliseconds.
     pub fn stale_time_ms(&self) -> Option<u64> {
         self.point.as_ref()?.stale_time_ms
+    }
+
+    /// Returns a snapshot that only builds the request of a [first read](super::start).
+    pub(super) fn without_ts(core: Arc<Core>, needs_commit_ts: bool) -> Snapshot {
+        Snapshot {
+            takes_ts: true,
+            needs_commit_ts,
+            ..Snapshot::new(core, Ts(0), Duration::ZERO)
+        }
     }
 
     pub(super) fn chosen_by_program(self) -> Snapshot {
@@ -126,28 +138,48 @@ impl Snapshot {
         self.check_keys(|range| range.contains(&key))?;
         self.check_ts(call).await?;
         loop {
-            let request = kvrpcpb::GetRequest {
-                context: Some(self.context().into()),
-                key: key.clone(),
-                version: self.ts.0,
-                ..Default::default()
-            };
-            let response = self.core.router.single(call, &key, request).await?;
+            let response = self.core.router.single(call, &key, self.get_request(&key)).await?;
             match response.error {
-                None if response.not_found => return Ok(None),
-                None => {
-                    return Ok(Some(KvPair {
-                        key,
-                        value: response.value,
-                        ferrite_expires_at: response.ferrite_expires_at,
-                        ..KvPair::default()
-                    }));
-                }
+                None => return Ok(pair_of(key, response)),
                 Some(error) => {
                     let lock = self.lock(*error)?;
                     self.on_locks(call, vec![lock]).await?;
                 }
             }
+        }
+    }
+
+    pub(super) fn get_request(&self, key: &Bytes) -> kvrpcpb::GetRequest {
+        kvrpcpb::GetRequest {
+            context: Some(self.context().into()),
+            key: key.clone(),
+            version: self.ts.0,
+            ..Default::default()
+        }
+    }
+
+    pub(super) fn batch_get_request(&self, keys: Vec<Bytes>) -> kvrpcpb::BatchGetRequest {
+        kvrpcpb::BatchGetRequest {
+            context: Some(self.context().into()),
+            keys,
+            version: self.ts.0,
+            need_commit_ts: self.needs_commit_ts,
+        }
+    }
+
+    pub(super) fn scan_request(&self, page: Page) -> kvrpcpb::ScanRequest {
+        kvrpcpb::ScanRequest {
+            context: Some(self.context().into()),
+            start_key: page.start_key,
+            end_key: page.end_key,
+            limit: page.limit as u32,
+            version: self.ts.0,
+            key_only: page.options.keys_only,
+            reverse: page.options.reverse,
+            ferrite_need_commit_ts: self.needs_commit_ts,
+            ferrite_changed_since: self.changed_since.0,
+            ferrite_page_bytes: page.bytes,
+            ..Default::default()
         }
     }
 
@@ -164,12 +196,7 @@ impl Snapshot {
         self.check_ts(call).await?;
         let mut found = Vec::new();
         while !keys.is_empty() {
-            let make = |keys: &[Bytes]| kvrpcpb::BatchGetRequest {
-                context: Some(self.context().into()),
-                keys: keys.to_vec(),
-                version: self.ts.0,
-                need_commit_ts: self.needs_commit_ts,
-            };
+            let make = |keys: &[Bytes]| self.batch_get_request(keys.to_vec());
             let asked = keys.into_iter().collect();
             let responses = self.core.router.many(call, asked, |key| (key, key.len()), make).await?;
             (keys, found) = self.process_responses(call, responses, found).await?;
@@ -256,6 +283,7 @@ impl Snapshot {
             resolved_locks: self.passed.lock().iter().copied().collect(),
             ferrite_history_ts: self.history_ts.0,
             ferrite_reads_recovery_point: self.stale_time_ms().is_some(),
+            ferrite_takes_ts: self.takes_ts,
             ..self.from.context()
         }
     }
@@ -309,20 +337,7 @@ impl Snapshot {
         self.check_ts(call).await?;
         let router = &self.core.router;
         loop {
-            let make = |page: Page| kvrpcpb::ScanRequest {
-                context: Some(self.context().into()),
-                start_key: page.start_key,
-                end_key: page.end_key,
-                limit: page.limit as u32,
-                version: self.ts.0,
-                key_only: page.options.keys_only,
-                reverse: page.options.reverse,
-                ferrite_need_commit_ts: self.needs_commit_ts,
-                ferrite_changed_since: self.changed_since.0,
-                ferrite_page_bytes: page.bytes,
-                ..Default::default()
-            };
-            let Some((part, mut response)) = cursor.ask(router, call, make).await? else {
+            let Some((part, mut response)) = cursor.ask(router, call, |page| self.scan_request(page)).await? else {
                 return Ok(Vec::new());
             };
             let mut errors: Vec<_> = response.error.take().into_iter().collect();
@@ -340,4 +355,14 @@ impl Snapshot {
             }
         }
     }
+}
+
+/// Converts a response that has no error.
+pub(super) fn pair_of(key: Bytes, response: kvrpcpb::GetResponse) -> Option<KvPair> {
+    (!response.not_found).then(|| KvPair {
+        key,
+        value: response.value,
+        ferrite_expires_at: response.ferrite_expires_at,
+        ..KvPair::default()
+    })
 }

@@ -31,7 +31,6 @@ use tokio::sync::oneshot;
 
 use self::heat::Heat;
 pub(super) use self::seat::{Seat, Subjects, subject_of_scan};
-pub use self::store::TurnReply;
 use super::Core;
 use crate::call::Call;
 

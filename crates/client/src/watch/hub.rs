@@ -4,7 +4,6 @@
 //! pauses only while a watch writes to its temporary file. The lock on [`State`] is taken before the region cache's.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -44,8 +43,6 @@ pub(crate) struct HubSlot {
     owner: Mutex<Weak<Owner>>,
     /// Sent with the registrations of all the client's watches.
     pub follower: Mutex<Follower>,
-    /// True if new watches may use a temporary file.
-    may_spill: AtomicBool,
 }
 
 /// Stops the hub's tasks when the last watch ends.
@@ -81,7 +78,7 @@ struct FeedStream {
     store: Arc<Store>,
     // Bounded by the spans, each of which registers once and deregisters once.
     requests: mpsc::UnboundedSender<ChangeDataRequest>,
-    /// The highest resolved timestamp that was requested.
+    /// The highest resolved timestamp that was requested for all regions.
     requested: Ts,
     has_accepted_idle_set: bool,
 }
@@ -97,11 +94,10 @@ impl Subscription {
     /// Starts a watch of the changes after `checkpoint` in a wire range.
     pub fn open(source: &Arc<dyn Source>, range: KeyRange, checkpoint: Ts, options: WatchOptions) -> Subscription {
         let slot = source.watches();
-        let may_spill = slot.may_spill.load(Ordering::Relaxed) || *slot.follower.lock() != Follower::None;
         let owner = slot.get_or_start(source);
         let waker = Arc::new(Notify::new());
         let id = owner.hub.step(|state| {
-            let id = state.machine.open(MonoTime::now(), range, checkpoint, options, may_spill);
+            let id = state.machine.open(MonoTime::now(), range, checkpoint, options);
             state.wakers.insert(id, waker.clone());
             id
         });
@@ -163,10 +159,6 @@ impl Drop for Subscription {
 }
 
 impl HubSlot {
-    pub fn allow_spilling(&self) {
-        self.may_spill.store(true, Ordering::Relaxed);
-    }
-
     fn get_or_start(&self, source: &Arc<dyn Source>) -> Arc<Owner> {
         let mut slot = self.owner.lock();
         if let Some(owner) = slot.upgrade() {
@@ -198,11 +190,13 @@ impl Hub {
                 Effect::Locate { span, range, delay } => self.spawn(self.clone().locate(span, range, delay)),
                 Effect::Register(request) => state.send(request.region.store(), wire::register(&*self.source, &request)),
                 Effect::Deregister { span, region } => state.send(region.store(), wire::deregister(&*self.source, span, &region)),
-                Effect::Resolve(store, ts) => {
+                Effect::Resolve { store, ts, regions } => {
                     let stream = state.streams.get_mut(&store);
                     if let Some(stream) = stream.filter(|stream| stream.store.is_ferrite && ts > stream.requested) {
-                        stream.requested = ts;
-                        state.send(store, wire::resolve(&*self.source, ts));
+                        if regions.is_empty() {
+                            stream.requested = ts;
+                        }
+                        state.send(store, wire::resolve(&*self.source, ts, regions));
                     }
                 }
                 Effect::Check(region) => {

@@ -53,10 +53,15 @@ pub struct WatchOptions {
     pub old_values: bool,
     /// After this time without a batch, an empty one reports a newer checkpoint. Zero reports every advance. Default 5 s.
     pub progress_interval: Duration,
-    /// The memory for changes that were not delivered yet. Changes that do not fit are fetched again later. Default 64 MiB.
-    /// With TiKV, uncommitted changes may take the same amount again. See also
-    /// [`TxnClient::spill_watches_to_disk`](crate::TxnClient::spill_watches_to_disk).
+    /// The memory for changes that were not delivered yet. Default 64 MiB. With TiKV, uncommitted changes may take the same amount
+    /// again.
     pub buffer_bytes_max: usize,
+    /// Keeps the changes that exceed the buffer in an encrypted file in `TMPDIR`. The watches of a process take at most half of the
+    /// free space there. Without a file, the stores scan a backlog once per buffer. Default true.
+    pub spill: bool,
+    /// For Ferrite's entry port: the buffer grows only as far as this allows.
+    #[doc(hidden)]
+    pub memory: Option<Arc<dyn WatchMemory>>,
     /// Delivers a transaction that exceeds the buffer in several batches, instead of failing. All but the last have a
     /// checkpoint below its commit timestamp. Default false.
     pub split_transactions: bool,
@@ -73,6 +78,12 @@ pub struct WatchOptions {
     pub name: String,
 }
 
+/// One watch's part of a memory budget.
+pub trait WatchMemory: std::fmt::Debug + Send + Sync {
+    /// Raises the part to `bytes`, or frees it with zero. Returns false, and changes nothing, if the budget lacks the difference.
+    fn resize(&self, bytes: usize) -> bool;
+}
+
 impl Default for WatchOptions {
     fn default() -> WatchOptions {
         WatchOptions {
@@ -81,6 +92,8 @@ impl Default for WatchOptions {
             old_values: false,
             progress_interval: Duration::from_secs(5),
             buffer_bytes_max: 64 << 20,
+            spill: true,
+            memory: None,
             split_transactions: false,
             skip_erased: false,
             accept_omissions: false,

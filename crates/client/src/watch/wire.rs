@@ -74,18 +74,19 @@ pub(super) fn deregister(source: &dyn Source, span: SpanId, region: &Region) -> 
     }
 }
 
-pub(super) fn resolve(source: &dyn Source, ts: Ts) -> ChangeDataRequest {
+pub(super) fn resolve(source: &dyn Source, ts: Ts, regions: Vec<u64>) -> ChangeDataRequest {
     let resolve = request::Resolve {
         ts: ts.0,
         accepts_idle_set: false,
+        regions,
     };
     envelope(source, request::Request::Resolve(resolve))
 }
 
 pub(super) fn accept_idle_set(source: &dyn Source) -> ChangeDataRequest {
     let resolve = request::Resolve {
-        ts: 0,
         accepts_idle_set: true,
+        ..Default::default()
     };
     envelope(source, request::Request::Resolve(resolve))
 }

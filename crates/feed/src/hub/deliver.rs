@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use base::{MonoTime, RegionId, Ts};
+use base::{RegionId, Ts};
 use bytes::Bytes;
 use engine::kv::{self, AppliedBatch, RegionView, journal};
 use engine::{Cf, Op, keys};
@@ -10,7 +10,7 @@ use proto::cdcpb::event::Row;
 use proto::ferrite_raft::RangeEvent;
 use txn::{Key, Write};
 
-use super::{Hub, Observed, Parts, Stream, StreamId, Subscription, SubscriptionId};
+use super::{Hub, Observed, Parts, QUICK_ITEMS_MAX, Stream, StreamId, Subscription, SubscriptionId};
 use crate::index::RangeIndex;
 use crate::{Error, breaks, rows};
 
@@ -24,10 +24,12 @@ struct Delivery<'a> {
     index: u64,
     /// The subscriptions that have missed a change, and must end before anything else is sent.
     failed: BTreeMap<SubscriptionId, Error>,
+    /// The highest timestamp of the rows of each eager stream.
+    sent: BTreeMap<StreamId, Ts>,
 }
 
 impl Hub {
-    pub(super) fn on_applied(&mut self, now: MonoTime, applied: &AppliedBatch) {
+    pub(super) fn on_applied(&mut self, applied: &AppliedBatch) {
         // An older batch is in the snapshots of the locks and of all scans.
         if self
             .regions
@@ -36,7 +38,7 @@ impl Hub {
         {
             return;
         }
-        self.make_active(now, applied.region);
+        self.make_active(applied.region);
         self.deliver(applied.region, applied.index, |delivery| {
             delivery.observed.applied = applied.index;
             let view = RegionView::new(
@@ -48,6 +50,25 @@ impl Hub {
             applied.events.iter().for_each(|event| delivery.on_range_event(event));
             applied.batch.ops().iter().try_for_each(|op| delivery.on_op(&view, op))
         });
+    }
+
+    pub(super) fn is_quick_to_deliver(&self, applied: &AppliedBatch) -> bool {
+        let Some(observed) = self.regions.get(&applied.region) else {
+            return true;
+        };
+        let ops = applied.batch.ops();
+        if ops.len() > QUICK_ITEMS_MAX || observed.subscriptions.len() > QUICK_ITEMS_MAX {
+            return false;
+        }
+        // A commit that removes a lock may have written its value long ago.
+        let is_inline = |op: &Op| match op {
+            Op::Put {
+                cf: Cf::Write, value, ..
+            } => Write::decode(value).is_ok_and(|write| write.short_value.is_some()),
+            Op::Put { .. } | Op::Delete { .. } => true,
+        };
+        let has_values = !ops.iter().any(|op| matches!(op, Op::Delete { cf: Cf::Lock, .. })) || ops.iter().all(is_inline);
+        has_values && !(observed.subscriptions.iter()).any(|id| self.subscriptions[id].subscribed.needs_old_values)
     }
 
     pub(super) fn on_store_break(&mut self, event: &RangeEvent) {
@@ -68,10 +89,13 @@ impl Hub {
             observed: self.regions.get_mut(&region).expect("the caller found the region"),
             index,
             failed: BTreeMap::new(),
+            sent: BTreeMap::new(),
         };
         self.idle.refresh(delivery.observed);
         let result = work(&mut delivery);
-        for (id, error) in delivery.failed {
+        let Delivery { failed, sent, .. } = delivery;
+        self.on_changed(region, sent);
+        for (id, error) in failed {
             self.fail(id, &error);
         }
         if let Err(error) = result {
@@ -207,6 +231,10 @@ impl Delivery<'_> {
                 self.failed.insert(*id, Error::Congested);
             } else {
                 outbox.push_row(subscribed.region, subscribed.request_id, row.clone());
+                if self.streams[stream].is_eager {
+                    let highest = self.sent.entry(*stream).or_default();
+                    *highest = Ts(row.commit_ts).max(*highest);
+                }
             }
         }
     }

@@ -41,6 +41,7 @@
 //! a write at 15. In the pass at 20 they list B as woken, so B stays at 10 and A advances to 20. The check of B then finds that its
 //! leader was replaced, and the consumer subscribes on the new one from 10.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use base::{MonoTime, RegionId, StoreId, Ts};
@@ -78,6 +79,10 @@ pub(super) struct Idle {
     candidates: Vec<Target>,
     /// The candidates of the pass in progress.
     running: Option<Vec<Target>>,
+    /// The number of passes that have begun.
+    pub passes: u64,
+    /// The streams that may get a message from the next pass to end.
+    pub streams: BTreeSet<StreamId>,
 }
 
 impl Idle {
@@ -87,6 +92,8 @@ impl Idle {
             resolved: Ts(0),
             candidates: Vec::new(),
             running: None,
+            passes: 0,
+            streams: BTreeSet::new(),
         }
     }
 
@@ -107,18 +114,28 @@ impl Idle {
 
 impl Hub {
     /// Candidates do not wait for a round, because their own round is waiting for them.
-    pub(super) fn maybe_start_pass(&mut self, now: MonoTime, is_due: bool, fx: &mut Effects) {
+    pub(super) fn maybe_start_pass(&mut self, now: MonoTime, fx: &mut Effects) {
         let idle = &mut self.idle;
-        let is_needed = !idle.candidates.is_empty() || (is_due && idle.regions.count() > 0);
-        if !is_needed || idle.running.is_some() {
+        if idle.regions.count() == 0 {
+            self.rounds.is_pass_due = false;
+        }
+        if idle.running.is_some() {
             return;
         }
+        if idle.candidates.is_empty() {
+            let due = self.rounds.next_pass();
+            if due.is_none_or(|at| at > now) {
+                fx.wake_at = fx.wake_at.into_iter().chain(due).min();
+                return;
+            }
+        }
+        idle.passes += 1;
         let candidates = idle.running.insert(std::mem::take(&mut idle.candidates));
         let pass = Pass {
             requests: (idle.regions).requests(candidates.iter().map(|target| &*target.leadership.region)),
             candidates: candidates.iter().map(Target::region).collect(),
         };
-        self.rounds.pause_for_stores(now, pass.requests.len());
+        self.rounds.on_pass(now, pass.requests.len());
         fx.pass = Some(pass);
     }
 
@@ -127,34 +144,38 @@ impl Hub {
         let Some(passed) = passed else {
             // A store that cannot reach the TSO loses its leaderships. Without passes, only the regions' own checks notice that.
             for region in Vec::from_iter(self.regions.keys().copied()) {
-                self.make_active(now, region);
+                self.make_active(region);
             }
             let checks = candidates.into_iter().map(|target| (target, Check::Inconclusive));
             return self.on_checked(checks.collect(), fx);
         };
         for region in self.idle.regions.on_responses(&passed.responses) {
-            self.make_active(now, region);
+            self.make_active(region);
         }
         // The remaining regions all exist on this store, so they do not overlap.
         let InFlight { commits, stamps, .. } = &passed.in_flight;
         let committing = commits.iter().filter_map(|(key, _)| self.idle.regions.find(key.encoded()));
         for region in Vec::from_iter(committing.chain(stamps.iter().map(|(region, _)| *region))) {
-            self.make_active(now, region);
+            self.make_active(region);
         }
         self.idle.resolved = self.idle.resolved.max(passed.in_flight.store_limit());
         self.judge_candidates(candidates, &passed, fx);
 
         let mut messages = Messages::new();
-        let streams = self.streams.values_mut();
-        let listed = streams
-            .map(|stream| stream.resolve_idle(self.idle.resolved, &mut messages))
-            .sum();
-        self.rounds.pause_for_listing(now, listed);
+        for id in std::mem::take(&mut self.idle.streams) {
+            let Some(stream) = self.streams.get_mut(&id) else { continue };
+            self.rounds
+                .on_listed(now, stream.resolve_idle(self.idle.resolved, &mut messages));
+            if stream.sent_to_idle().is_some_and(|sent| sent < stream.awaited) {
+                let has_news = stream.is_eager && stream.awaited_after_pass == self.idle.passes;
+                self.rounds.queue(has_news).streams.insert(id);
+            }
+        }
         self.send_resolved(messages);
     }
 
     /// Gives an idle region a resolved timestamp of its own again.
-    pub(super) fn make_active(&mut self, now: MonoTime, region: RegionId) {
+    pub(super) fn make_active(&mut self, region: RegionId) {
         if !self.idle.regions.contains(region) {
             return;
         }
@@ -164,8 +185,8 @@ impl Hub {
             let stream = self.streams.get_mut(&id).expect("a subscription has its stream");
             let was_due = stream.awaits_pass((region, is_raw));
             stream.make_active((region, is_raw));
-            if was_due {
-                self.resolve_soon(now, id, region);
+            if was_due || stream.is_behind(region, stream.awaited) {
+                self.resolve_soon(id, region);
             }
         }
     }
@@ -196,10 +217,15 @@ impl Hub {
             }
             observed.is_checking = false;
             observed.due.clear();
+            let awaited = std::mem::take(&mut observed.awaited);
             self.idle.regions.insert(region.clone(), witnesses, &passed.responses);
             for (id, is_raw) in self.groups_of(target.region()) {
                 let stream = self.streams.get_mut(&id).expect("a subscription has its stream");
                 stream.make_idle((target.region(), is_raw));
+                if let Some(ts) = awaited.get(&id).filter(|ts| **ts > stream.awaited) {
+                    (stream.awaited, stream.awaited_after_pass) = (*ts, self.idle.passes);
+                }
+                self.idle.streams.insert(id);
             }
         }
         self.on_checked(checks, fx);

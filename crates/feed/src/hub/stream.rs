@@ -36,10 +36,13 @@ pub(super) struct Stream {
     /// The whole idle set gets the result of the next pass.
     pub is_idle_set_due: bool,
     pub resolve_interval: Duration,
-    pub next_resolve: MonoTime,
-    /// The highest resolved timestamp that the consumer has asked for, and whether a group may be below it.
+    /// `None` while it has no periodic round.
+    pub next_resolve: Option<MonoTime>,
+    /// The highest resolved timestamp that the consumer has asked of all its regions, and the number of passes that had begun then.
     pub awaited: Ts,
-    pub is_waiting: bool,
+    pub awaited_after_pass: u64,
+    /// True if it has a watch, whose rounds start at once. Log backups, standbys and TiCDC share rounds at intervals.
+    pub is_eager: bool,
 }
 
 /// The initialized subscriptions of a stream that share a resolved timestamp. Never empty.
@@ -75,9 +78,10 @@ impl Stream {
             has_accepted_idle_set: false,
             is_idle_set_due: false,
             resolve_interval: RESOLVE_INTERVAL_MAX,
-            next_resolve: MonoTime(0),
+            next_resolve: None,
             awaited: Ts(0),
-            is_waiting: false,
+            awaited_after_pass: 0,
+            is_eager: false,
         }
     }
 
@@ -148,6 +152,12 @@ impl Stream {
         } else {
             own
         }
+    }
+
+    /// Returns true if one of its groups in `region` was sent less than `ts`.
+    pub fn is_behind(&self, region: RegionId, ts: Ts) -> bool {
+        let mut groups = self.groups.range((region, false)..=(region, true));
+        groups.any(|(id, _)| self.sent_to(*id) < ts)
     }
 
     /// Returns a timestamp that all idle groups were sent, if there are any.

@@ -1,12 +1,13 @@
 //! Starts and ends streams and subscriptions.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use base::{MonoTime, RegionId, Ts};
 use engine::kv::claims::{self, Closure};
 use engine::kv::{self, FeedState, RegionSnapshot, RegionView, region_range};
 use engine::{Snapshot, staging};
+use proto::cdcpb::Follower;
 use proto::cdcpb::event::{Event as Payload, Row};
 use proto::ferrite_raft::Cause;
 use tracing::{debug, warn};
@@ -34,7 +35,7 @@ impl Hub {
         for subscription in subscriptions.copied().collect::<Vec<_>>() {
             self.remove(subscription);
         }
-        self.streams.remove(&id);
+        self.eager_streams -= usize::from(self.streams.remove(&id).is_some_and(|stream| stream.is_eager));
     }
 
     /// A stalled stream would keep its memory, and the snapshots of its scans, for as long as its connection lasts.
@@ -60,7 +61,10 @@ impl Hub {
         let Some(stream) = self.streams.get_mut(&id) else { return };
         if let Some(interval) = registration.resolve_interval {
             stream.resolve_interval = interval.clamp(RESOLVE_INTERVAL_MIN, RESOLVE_INTERVAL_MAX);
-            stream.next_resolve = stream.next_resolve.min(now + stream.resolve_interval);
+        }
+        self.rounds.schedule_periodic(now, id, stream);
+        if stream.dialect.has_extensions && registration.follower == Follower::None {
+            self.eager_streams += usize::from(!std::mem::replace(&mut stream.is_eager, true));
         }
         let (region, request_id) = (registration.region, registration.request_id);
         // An error event ends the subscription that it names, so a duplicate also ends the original.
@@ -85,7 +89,7 @@ impl Hub {
         }
     }
 
-    pub(super) fn on_scanned(&mut self, now: MonoTime, id: SubscriptionId, chunk: Result<Chunk, Error>) {
+    pub(super) fn on_scanned(&mut self, id: SubscriptionId, chunk: Result<Chunk, Error>) {
         let chunk = match chunk {
             Ok(chunk) => chunk,
             Err(error) => return self.fail(id, &error),
@@ -112,9 +116,8 @@ impl Hub {
             if self.idle.regions.contains(region) {
                 stream.make_idle((region, is_raw));
             }
-            stream.is_waiting = true;
             let stream = subscription.stream;
-            self.resolve_soon(now, stream, region);
+            self.resolve_soon(stream, region);
         }
     }
 
@@ -187,6 +190,7 @@ impl Hub {
                 target: Target {
                     leadership: leadership.clone(),
                     needs_read: false,
+                    awaited: Ts(0),
                     observation: self.next_id(),
                 },
                 applied,
@@ -195,6 +199,8 @@ impl Hub {
                 resolved_txn: Ts(0),
                 resolved_raw: Ts(0),
                 due: BTreeSet::new(),
+                awaited: BTreeMap::new(),
+                has_news: false,
                 is_checking: false,
             };
             self.regions.insert(region, observed);

@@ -375,7 +375,11 @@ fn only_a_waiting_consumer_is_resolved_at_the_fast_pace() {
     fixture.resolve(15);
     assert!(fixture.resolve_after(RESOLVE_INTERVAL_MIN, Ts(20)).is_empty());
     let (stream, ts) = (STREAM, Ts(40));
-    fixture.step(Event::Awaits { stream, ts });
+    fixture.step(Event::Awaits {
+        stream,
+        ts,
+        regions: Vec::new(),
+    });
     assert_eq!(fixture.resolve_after(RESOLVE_INTERVAL_MIN, Ts(30)), ["0 resolved 30"]);
     assert_eq!(fixture.resolve_after(RESOLVE_INTERVAL_MIN, Ts(40)), ["0 resolved 40"]);
     assert!(fixture.resolve_after(RESOLVE_INTERVAL_MIN, Ts(50)).is_empty());

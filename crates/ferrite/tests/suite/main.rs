@@ -7,6 +7,7 @@ mod default_config;
 mod features;
 mod hostile;
 mod http_api;
+mod multiplex;
 mod own_client;
 mod rocksdb;
 mod wire;

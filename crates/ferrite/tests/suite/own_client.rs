@@ -8,9 +8,11 @@ mod ctl_txn;
 mod fence;
 mod hot_keys;
 mod isolation;
+mod round_trips;
 mod scans;
 mod transfer;
 mod turns;
+mod waiters;
 mod watch;
 
 use client::{Api, ClientOptions, Keyspace, RawClient};

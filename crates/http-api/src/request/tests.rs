@@ -3,7 +3,7 @@
 use serde_json::Value;
 
 use super::*;
-use crate::json::ITEMS_MAX;
+use crate::document::ITEMS_MAX;
 
 const COMMIT: &str = r#"{
     "ts": "7", "reads": [{"key": "a"}, {"prefix": "p/"}, {"start": "s"}],
@@ -16,13 +16,14 @@ const COMMIT: &str = r#"{
 
 fn parse_as(name: &str, body: &[u8]) -> Result<Operation, Failure> {
     parse(
-        body,
+        &Bytes::copy_from_slice(body),
+        Format::Json,
         PARSERS.iter().find(|(known, _)| *known == name).expect("an operation").1,
     )
 }
 
 fn code_and_field(failure: Failure) -> (Code, String) {
-    let (code, encoded) = (failure.code(), failure.encode());
+    let (code, encoded) = (failure.code(), failure.encode(Format::Json));
     assert!(encoded.len() < 1000, "an error does not repeat its input");
     let json: Value = serde_json::from_slice(&encoded).expect("JSON");
     (code, json["error"]["field"].as_str().expect("a field").to_owned())
@@ -70,7 +71,8 @@ fn an_invalid_request_names_its_field() {
         ("scan", r#"{"prefix": "a", "end": "b"}"#, "end"),
         ("scan", r#"{"limit": 1.5}"#, "limit"),
         ("apply", r#"{"reads": []}"#, "reads"),
-        ("hold", r#"{"keys": []}"#, "keys"),
+        ("await-lock", r#"{"key": "a", "wait_ms": 300001}"#, "wait_ms"),
+        ("get", r#"{"key": "a", "ts": "7", "run": 1}"#, "run"),
         ("watch", r#"{"after": "7@"}"#, "after"),
         ("apply", r#"{"checks": [{"key": "a"}]}"#, "checks[0]"),
         ("apply", r#"{"mutations": [{}, {"op": put}]}"#, "mutations[1].op"),

@@ -12,8 +12,8 @@
 //! Responses that are ready at the same time are sent in one message. [`proto::batch`] decodes and encodes the messages.
 //!
 //! A stream has at most [`STREAM_COMMANDS_MAX`] commands in flight. At the limit, the server stops reading, and HTTP/2 flow
-//! control blocks the client. Pessimistic lock requests have a separate limit, [`STREAM_LOCKS_MAX`], because the command that
-//! releases a lock may be behind them in the stream. After the client closes its side, the stream ends with the last response.
+//! control blocks the client. The requests that wait for locks and leases have [limits of their own](Class), because the command
+//! that they wait for may be behind them in the stream. After the client closes its side, the stream ends with the last response.
 //!
 //! A message counts against the [request budget](net::request_memory) until its last command has finished.
 
@@ -28,7 +28,7 @@ use base::metrics::SerialTimer;
 use base::runtime;
 use futures::{FutureExt as _, Stream, StreamExt as _};
 use net::inline_wake;
-use net::limits::{BATCH_RESPONSE_BYTES, STREAM_COMMANDS_MAX, STREAM_LOCKS_MAX, Share};
+use net::limits::{BATCH_RESPONSE_BYTES, LEASE_WAITERS_MAX, STREAM_COMMANDS_MAX, STREAM_LOCKS_MAX, Share};
 use net::request_memory::{Metered, Reservation};
 use net::tenants::Caller;
 use proto::Framed;
@@ -58,11 +58,22 @@ type Memory = Option<Arc<Reservation>>;
 /// A write or a disk read that waits in the stream's shared task.
 type Write = (u64, Work, Memory);
 
+/// Commands that share a limit.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Class {
+    Ordinary,
+    PessimisticLock,
+    LeaseWait,
+}
+
+/// By [`Class`].
+const WAITING_MAX: [usize; 3] = [STREAM_COMMANDS_MAX, STREAM_LOCKS_MAX, LEASE_WAITERS_MAX];
+
 /// A result that waits to be sent, with its share of the response memory. The stream stalls while the client does not read.
 struct Waiting {
     outcome: Outcome,
-    /// Whether it belongs to a pessimistic lock request. A response without a command does not show that.
-    is_lock: bool,
+    /// A response without a command does not show that.
+    class: Class,
     _share: Share,
 }
 
@@ -80,10 +91,8 @@ pub struct BatchCommands<S> {
     arrival: Arrival,
     /// The memory of `read`. It is released when that is empty, because the next message may have to wait for it.
     memory: Memory,
-    /// The number of commands that wait in other tasks. The channel has capacity for all of them.
-    waiting: usize,
-    /// How many of the waiting commands are pessimistic lock requests.
-    pub(super) waiting_locks: usize,
+    /// The number of commands that wait in other tasks, by [`Class`]. The channel has capacity for all of them.
+    pub(super) waiting: [usize; 3],
     receiver: mpsc::Receiver<Waiting>,
     sender: mpsc::Sender<Waiting>,
     /// The queue of the task that awaits writes, created on first use. Bounded by `waiting`.
@@ -93,7 +102,7 @@ pub struct BatchCommands<S> {
 
 impl<S: Stream<Item = Result<Metered, Status>> + Unpin> BatchCommands<S> {
     pub fn new(handlers: Arc<Handlers>, commands: S) -> BatchCommands<S> {
-        let (sender, receiver) = mpsc::channel(STREAM_COMMANDS_MAX + STREAM_LOCKS_MAX);
+        let (sender, receiver) = mpsc::channel(WAITING_MAX.iter().sum());
         BatchCommands {
             handlers,
             is_admin: false,
@@ -103,8 +112,7 @@ impl<S: Stream<Item = Result<Metered, Status>> + Unpin> BatchCommands<S> {
             read: VecDeque::new(),
             arrival: Arrival::of_batch(),
             memory: None,
-            waiting: 0,
-            waiting_locks: 0,
+            waiting: [0; 3],
             receiver,
             sender,
             writes: None,
@@ -125,13 +133,16 @@ impl<S: Stream<Item = Result<Metered, Status>> + Unpin> BatchCommands<S> {
     /// After `Pending`, a new message, a result or the end of the stream wakes the task.
     fn progress(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Status>> {
         while !self.is_full() {
-            if self.waiting > 0
-                && let Poll::Ready(Some(Waiting { outcome, is_lock, .. })) = self.receiver.poll_recv(cx)
+            if self.has_waiting()
+                && let Poll::Ready(Some(Waiting { outcome, class, .. })) = self.receiver.poll_recv(cx)
             {
-                self.waiting -= 1;
-                self.waiting_locks -= usize::from(is_lock);
+                self.waiting[class as usize] -= 1;
                 self.collect(outcome)?;
-            } else if self.read.front().is_some_and(|next| self.has_capacity_for(next)) {
+            } else if self
+                .read
+                .front()
+                .is_some_and(|next| self.capacity(Class::of(next.request.as_ref())) > 0)
+            {
                 self.start_next(cx)?;
                 self.maybe_release_memory();
             } else if self.read.is_empty()
@@ -141,7 +152,7 @@ impl<S: Stream<Item = Result<Metered, Status>> + Unpin> BatchCommands<S> {
                     Some(message) => self.receive(message?)?,
                     None => self.commands = None,
                 }
-            } else if self.waiting == 0 {
+            } else if !self.has_waiting() {
                 break;
             } else {
                 return Poll::Pending;
@@ -150,16 +161,13 @@ impl<S: Stream<Item = Result<Metered, Status>> + Unpin> BatchCommands<S> {
         Poll::Ready(Ok(()))
     }
 
-    fn has_capacity_for(&self, command: &Command) -> bool {
-        match command.request {
-            Some(Request::PessimisticLock(_)) => self.waiting_locks < STREAM_LOCKS_MAX,
-            _ => self.capacity() > 0,
-        }
+    fn has_waiting(&self) -> bool {
+        self.waiting != [0; 3]
     }
 
-    /// Returns how many more commands may start, apart from pessimistic lock requests.
-    fn capacity(&self) -> usize {
-        STREAM_COMMANDS_MAX - (self.waiting - self.waiting_locks)
+    /// Returns how many more commands may start.
+    fn capacity(&self, class: Class) -> usize {
+        WAITING_MAX[class as usize] - self.waiting[class as usize]
     }
 
     /// Queues the commands of a received message. The queue must be empty.
@@ -181,7 +189,7 @@ impl<S: Stream<Item = Result<Metered, Status>> + Unpin> BatchCommands<S> {
 
     /// Starts the first queued command, together with the gets behind it that can share its snapshot.
     fn start_next(&mut self, cx: &mut Context<'_>) -> Result<(), Status> {
-        let gets_max = self.capacity().min(RESPONSES_MAX - self.ready.len());
+        let gets_max = self.capacity(Class::Ordinary).min(RESPONSES_MAX - self.ready.len());
         let candidates = self.read.iter().take(gets_max);
         match candidates.take_while(|next| may_share_snapshot(&self.read[0], next)).count() {
             0 => {
@@ -227,7 +235,7 @@ impl<S: Stream<Item = Result<Metered, Status>> + Unpin> BatchCommands<S> {
     /// Polls a command once, and moves it to another task if it is still pending.
     fn start(&mut self, cx: &mut Context<'_>, command: Command, arrival: Arrival) -> Result<(), Status> {
         let (id, command) = (command.id, command.into_request());
-        let is_lock = matches!(command, Some(Request::PessimisticLock(_)));
+        let class = Class::of(command.as_ref());
         let dispatcher = Dispatcher {
             handlers: &self.handlers,
             caller: &self.caller,
@@ -235,22 +243,23 @@ impl<S: Stream<Item = Result<Metered, Status>> + Unpin> BatchCommands<S> {
             arrival,
         };
         let (mut work, waits_in) = dispatcher.start(command);
-        let is_batched_write = self.waiting > 0 && waits_in == WaitsIn::SharedTask && !is_lock;
+        let is_batched_write = self.has_waiting() && waits_in == WaitsIn::SharedTask;
         let reads_before = disk_reads::batch_len();
         if let Poll::Ready(done) = work.as_mut().poll(cx) {
             return self.collect((id, done));
         }
         BATCH_WAITING.inc();
-        self.waiting += 1;
-        self.waiting_locks += usize::from(is_lock);
+        self.waiting[class as usize] += 1;
         let memory = self.memory.clone();
-        if is_batched_write || (disk_reads::batch_len() > reads_before && !is_lock) {
+        if class == Class::LeaseWait {
+            runtime::spawn(wait_while_connected(self.sender.clone(), id, work));
+        } else if class == Class::Ordinary && (is_batched_write || disk_reads::batch_len() > reads_before) {
             // The receiving task ends before the stream only if the runtime shuts down.
             let _sent = self.writes().send((id, work, memory));
         } else {
             let sender = self.sender.clone();
             runtime::spawn(async move {
-                send(&sender, (id, work.await), is_lock);
+                send(&sender, (id, work.await), class);
                 drop(memory);
             });
         }
@@ -300,7 +309,26 @@ impl<S: Stream<Item = Result<Metered, Status>> + Unpin> Stream for BatchCommands
     }
 }
 
-fn send(sender: &mpsc::Sender<Waiting>, mut outcome: Outcome, is_lock: bool) {
+impl Class {
+    fn of(request: Option<&Request>) -> Class {
+        match request {
+            Some(Request::PessimisticLock(_)) => Class::PessimisticLock,
+            Some(Request::WaitLease(_)) => Class::LeaseWait,
+            _ => Class::Ordinary,
+        }
+    }
+}
+
+/// A waiter whose client has disconnected leaves its line, where it would delay the others.
+async fn wait_while_connected(sender: mpsc::Sender<Waiting>, id: u64, work: Work) {
+    tokio::select! {
+        biased;
+        done = work => send(&sender, (id, done), Class::LeaseWait),
+        () = sender.closed() => {}
+    }
+}
+
+fn send(sender: &mpsc::Sender<Waiting>, mut outcome: Outcome, class: Class) {
     let bytes = |answer: &Answer| answer.response.as_ref().map_or(0, Response::encoded_len) + answer.pairs.encoded_len();
     let mut share = Share::of(outcome.1.as_ref().map_or(0, bytes));
     if share.is_excess(sender.max_capacity() - sender.capacity())
@@ -311,7 +339,7 @@ fn send(sender: &mpsc::Sender<Waiting>, mut outcome: Outcome, is_lock: bool) {
     // The channel has capacity for every command, so sending fails only if the client has disconnected.
     let _sent = sender.try_send(Waiting {
         outcome,
-        is_lock,
+        class,
         _share: share,
     });
 }
@@ -321,7 +349,7 @@ fn await_writes(started: mpsc::UnboundedReceiver<Write>, sender: mpsc::Sender<Wa
     let writes = UnboundedReceiverStream::new(started).map(|(id, work, memory)| work.map(move |done| (id, done, memory)));
     let results = writes.buffer_unordered(STREAM_COMMANDS_MAX);
     let mut all = Box::pin(results.for_each(move |(id, done, _memory)| {
-        send(&sender, (id, done), false);
+        send(&sender, (id, done), Class::Ordinary);
         std::future::ready(())
     }));
     std::future::poll_fn(move |cx| disk_reads::in_batch(|| all.as_mut().poll(cx)))

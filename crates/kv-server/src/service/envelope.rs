@@ -15,6 +15,8 @@ pub struct Envelope {
     pub ctx: kv::Context,
     /// The target store id. Zero matches any store.
     pub store: u64,
+    /// Whether the store must take the timestamp of a read.
+    pub takes_ts: bool,
     version: i32,
     stale: bool,
     max_execution_ms: u64,
@@ -39,6 +41,7 @@ impl Envelope {
                 ..kv::Context::default()
             },
             store: peer.store_id,
+            takes_ts: context.ferrite_takes_ts,
             version: context.api_version,
             stale: context.stale_read,
             max_execution_ms: context.max_execution_duration_ms,

@@ -155,6 +155,26 @@ impl Handlers {
         self.run_txn(context, arrival, work)
     }
 
+    /// Runs a request on the leader that may wait for minutes. It takes no admission, and its time is no latency.
+    async fn run_wait<A: Reply>(
+        &self,
+        context: Option<Box<Context>>,
+        arrival: Arrival,
+        work: impl AsyncFnOnce(Call) -> TxnResult<A>,
+    ) -> Result<A, Status> {
+        let envelope = Envelope::of(context.as_deref());
+        drop(context);
+        self.check_cluster(&envelope)?;
+        let outcome = async {
+            self.check_store(&envelope)?;
+            let mut call = envelope.into_call(arrival, self.txn.expiry_clock().time_at(arrival.now));
+            (call.ctx.replica_read, call.stale) = (false, false);
+            Ok(work(call).await?)
+        };
+        let failed = |failure: WireError| A::failed(if arrival.batched { failure } else { failure.for_unary() });
+        Ok(outcome.await.inspect_err(count_error).unwrap_or_else(failed))
+    }
+
     /// Checks that a request is addressed to this store, waits for admission, runs `work` and records the latency. `finish` gets
     /// the response, whether or not it reports an error.
     async fn run_traced<A: Reply, T, E: Into<WireError>>(
@@ -189,18 +209,12 @@ impl Handlers {
         arrival: Arrival,
         work: impl AsyncFnOnce(Call) -> Result<T, E>,
     ) -> Result<T, WireError> {
-        // Nothing has been written yet, so report these as read failures, which clients may retry.
-        let reject = |source| Err(error::of_region(source, OpKind::Read));
-        if !self.is_for_store(&envelope) {
-            let (wanted, actual) = (envelope.store, self.identity.store.0);
-            return reject(kv::Error::StoreNotMatch { wanted, actual });
-        }
+        self.check_store(&envelope)?;
         let priority = envelope.ctx.priority;
         let Some(_permit) = trace::wait(Stage::Queue, pin!(self.admission.enter(priority))).await else {
             REJECTED.with_label_values(&["queue"]).inc();
-            return reject(kv::Error::Busy {
-                reason: "too many requests in flight",
-            });
+            let reason = "too many requests in flight";
+            return Err(not_started(kv::Error::Busy { reason }));
         };
         work(envelope.into_call(arrival, self.txn.expiry_clock().time_at(arrival.now)))
             .await
@@ -220,6 +234,14 @@ impl Handlers {
         )))
     }
 
+    fn check_store(&self, envelope: &Envelope) -> Result<(), WireError> {
+        if self.is_for_store(envelope) {
+            return Ok(());
+        }
+        let (wanted, actual) = (envelope.store, self.identity.store.0);
+        Err(not_started(kv::Error::StoreNotMatch { wanted, actual }))
+    }
+
     fn is_for_cluster(&self, envelope: &Envelope) -> bool {
         !envelope.ctx.cluster.is_some() || envelope.ctx.cluster == self.identity.cluster
     }
@@ -227,4 +249,9 @@ impl Handlers {
     fn is_for_store(&self, envelope: &Envelope) -> bool {
         envelope.store == 0 || envelope.store == self.identity.store.0
     }
+}
+
+/// Nothing has been written yet, so this is the failure of a read, which clients may retry.
+fn not_started(source: kv::Error) -> WireError {
+    error::of_region(source, OpKind::Read)
 }

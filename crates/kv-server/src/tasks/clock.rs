@@ -28,7 +28,7 @@ use futures::FutureExt;
 use parking_lot::Mutex;
 use proto::ferrite_raft::Cause;
 use storage::feed::Feeds;
-use storage::txn::{TimestampRanges, Timestamps};
+use storage::txn::{LocalTimestamps, TimestampRanges, Timestamps};
 use tracing::{debug, info, warn};
 use txn::gc::SafePoint;
 
@@ -134,6 +134,19 @@ impl ClockFollower {
         })
     }
 
+    /// Returns a source of consecutive timestamps that never waits.
+    pub fn local_timestamps(self: &Arc<Self>) -> LocalTimestamps {
+        let follower = self.clone();
+        Arc::new(move |count| {
+            let ts = follower
+                .link
+                .try_timestamp_range(count)
+                .filter(|ts| follower.try_cover(*ts))?;
+            follower.observe(ts, runtime::now());
+            Some(ts)
+        })
+    }
+
     /// Runs until aborted.
     pub async fn run(self: Arc<Self>) {
         loop {
@@ -149,16 +162,28 @@ impl ClockFollower {
     async fn timestamp_range(&self, count: u32, deadline: MonoTime) -> anyhow::Result<Ts> {
         let ts = self.link.timestamp_range(count, deadline).await?;
         let arrived = runtime::now();
-        if ts.physical_ms() < self.covered_ms.load(SeqCst) + LARGE_JUMP_MS {
-            self.covered_ms.fetch_max(ts.physical_ms(), SeqCst);
-        } else {
+        if !self.try_cover(ts) {
             let refreshed = runtime::timeout_at(deadline, self.refresh(ts, deadline)).await;
             refreshed.context("follow a jump of the TSO")??;
         }
+        self.observe(ts, arrived);
+        Ok(ts)
+    }
+
+    /// Returns false if a break may lie between the previous timestamp and this one.
+    fn try_cover(&self, ts: Ts) -> bool {
+        let covered_ms = self.covered_ms.load(SeqCst);
+        let is_near = ts.physical_ms() < covered_ms + LARGE_JUMP_MS;
+        if is_near && ts.physical_ms() > covered_ms {
+            self.covered_ms.fetch_max(ts.physical_ms(), SeqCst);
+        }
+        is_near
+    }
+
+    fn observe(&self, ts: Ts, arrived: MonoTime) {
         if let Some(clock) = self.expiry_clock.get() {
             clock.observe(ts, arrived);
         }
-        Ok(ts)
     }
 
     /// Records the breaks up to the issued timestamp `now`. It may be cancelled, because recording a break again changes nothing.

@@ -61,6 +61,8 @@ macro_rules! unary_tikv_rpcs {
             { keys: txn, errors: either(region_error, errors), details: Plain, batch: SharedTask(Prewrite) }
         rpc("KvApply", Client, Keys, Unlogged) => kv_apply(ApplyRequest) -> ApplyResponse
             { keys: txn, errors: either(region_error, error), details: Plain, batch: SharedTask(Apply) }
+        rpc("KvWaitLease", Client, Keys, Unlogged) => kv_wait_lease(WaitLeaseRequest) -> WaitLeaseResponse
+            { keys: txn, errors: either(region_error, error), batch: OwnTask(WaitLease) }
         rpc("KvFlush", Client, Keys, Unlogged) => kv_flush(FlushRequest) -> FlushResponse
             { keys: txn, errors: either(region_error, errors), details: Plain, batch: OwnTask(Flush) }
         rpc("KvBufferBatchGet", Client, Keys, Unlogged) => kv_buffer_batch_get(BufferBatchGetRequest) -> BufferBatchGetResponse

@@ -2,6 +2,7 @@
 
 use std::sync::mpsc;
 
+use base::Ts;
 use parking_lot::{Mutex, MutexGuard};
 use proto::ferrite_pd::GroupMessage;
 
@@ -72,6 +73,15 @@ impl Timestamps {
         };
         drop(phase);
         callback(Err(error));
+    }
+
+    pub fn try_issue(&self, clock: &Clock, count: u32) -> Option<Ts> {
+        let mut phase = self.0.lock();
+        let Phase::Running(oracle, _) = &mut *phase else { return None };
+        let (now, time) = clock.read();
+        let (last, effects) = oracle.try_issue(now, time, count);
+        execute(phase, effects);
+        last
     }
 
     /// Steps the oracle, and passes the events to `queue` before any caller can get a timestamp that depends on them.

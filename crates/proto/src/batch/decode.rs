@@ -327,7 +327,7 @@ table! {
         1: region_id, 2: region_epoch, 3: peer, 5: term, 6: priority, 7: isolation_level, 8: not_fill_cache, 10: record_time_stat,
         11: record_scan_stat, 12: replica_read, 14: max_execution_duration_ms, 16: task_id, 17: stale_read, 19: disk_full_opt,
         21: api_version, 27: busy_threshold_ms, 28: resource_control_context, 29: request_origin, 32: keyspace_id,
-        33: buckets_version, 34: source_stmt, 35: cluster_id, 37: trace_control_flags
+        33: buckets_version, 34: source_stmt, 35: cluster_id, 37: trace_control_flags, 1003: ferrite_takes_ts
     }
     RegionEpoch { 1: conf_ver, 2: version }
     Peer { 1: id, 2: store_id, 3: role }

@@ -95,7 +95,7 @@ fn batch_commands_mirror_each_other() {
     };
     let requests = commands("tikvpb.BatchCommandsRequest.Request");
     let responses = commands("tikvpb.BatchCommandsResponse.Response");
-    assert_eq!(requests.len(), 36);
+    assert_eq!(requests.len(), 37);
     assert_eq!(requests.keys().collect::<Vec<_>>(), responses.keys().collect::<Vec<_>>());
     for (number, (name, request)) in &requests {
         let (response_name, response) = &responses[number];

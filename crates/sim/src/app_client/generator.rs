@@ -91,7 +91,7 @@ impl Generator {
             ),
         };
         let operand = rng.between(0, 100) as i64;
-        let work = match rng.below(30) {
+        let work = match rng.below(31) {
             0..=2 => Work::Apply(Intent::of([(COUNTERS[0], add.1)])),
             3 | 22 => Work::Apply(Intent::of([put, add])),
             4 => {
@@ -118,10 +118,13 @@ impl Generator {
                 Work::ReadAndRun(Reading::Half { is_upper }, Intent::of([put]))
             }
             26 | 27 => Work::RaceLease(Intent::of([(SESSIONS[3], put.1)]).only_if(LEASE, Condition::Absent)),
-            18 => Work::Leased {
+            18 | 29 => Work::Leased {
                 ttl: Duration::from_millis(100 + ttl_ms),
                 intent: Intent::of([if rng.chance(0.5) { add } else { put }]),
                 is_batch: rng.chance(0.5),
+            },
+            28 => Work::ReadNow {
+                is_scan: rng.chance(0.5),
             },
             _ => Work::Read {
                 after: *rng.pick(&[Duration::ZERO, Duration::from_millis(300)]),

@@ -23,6 +23,8 @@ use crate::txn_client::script::{Script, unpadded};
 
 /// The pause before `outcome` is called again.
 const BACKOFF: Duration = Duration::from_millis(100);
+const ARRIVAL_GAP: Duration = Duration::from_millis(400);
+const HANDOVER_MAX: Duration = Duration::from_secs(5);
 
 #[derive(Debug)]
 pub struct Job {
@@ -82,7 +84,11 @@ pub enum Work {
     Read {
         after: Duration,
     },
-    /// Reads all keys, and then locks and releases them. The simulated stores resolve only some abandoned locks, and the others
+    /// Reads some sessions at a timestamp that their store takes.
+    ReadNow {
+        is_scan: bool,
+    },
+    /// Passes a lock on among several waiters. Reads all keys, and then locks and releases them. The simulated stores resolve only some abandoned locks, and the others
     /// would hold up the sweep.
     FinalRead,
 }
@@ -176,7 +182,9 @@ impl Worker {
                 sleep(*after).await;
                 self.read_all(begun).await
             }
+            Work::ReadNow { is_scan } => self.read_now(*is_scan, begun).await,
             Work::FinalRead => {
+                self.hand_over(begun).await?;
                 let ending = self.read_all(begun).await?;
                 let mut txn = self.client.begin(TxnOptions::pessimistic());
                 txn.lock_keys(generator::keys()).await?;
@@ -338,7 +346,7 @@ impl Worker {
                 }
                 self.progress.lock().intent = intent;
             }
-            Work::Apply(_) | Work::ReadAndApply { .. } | Work::Read { .. } | Work::FinalRead => {
+            Work::Apply(_) | Work::ReadAndApply { .. } | Work::Read { .. } | Work::ReadNow { .. } | Work::FinalRead => {
                 unreachable!("the job has no transaction")
             }
         }
@@ -404,6 +412,54 @@ impl Worker {
         self.observe(&generator::keys(), ts, &entries);
         self.scan_sessions(ts).await?;
         Ok(Ending::committed(None))
+    }
+
+    async fn read_now(&self, is_scan: bool, begun: Ts) -> Result<Ending, Error> {
+        let (present, mut keys) = (self.client.present(), SESSIONS.to_vec());
+        let entries = if is_scan {
+            let scan = present.scan_entries((SESSION_RANGE[0]..SESSION_RANGE[1]).into(), ScanOptions::default());
+            scan.try_collect().await?
+        } else {
+            keys.retain(|key| *key < SESSIONS_BOUNDARY);
+            present.batch_get_entries(keys.iter().copied().map(Bytes::from)).await?
+        };
+        let ts = present.ts().await?;
+        assert!(ts > begun, "a read that began after {begun} has the timestamp {ts}");
+        self.observe(&keys, ts, &entries);
+        Ok(Ending::committed(None))
+    }
+
+    /// The faults have ended, so no waiter may need a timer.
+    async fn hand_over(&self, id: Ts) -> Result<(), Error> {
+        let lock = || {
+            self.client.lock(
+                format!("bq1{id}"),
+                LeaseOptions::new(Duration::from_secs(60)).wait(HANDOVER_MAX),
+            )
+        };
+        let first = lock().await?;
+        let wait = async |place: u32| {
+            sleep(place * ARRIVAL_GAP).await;
+            let lease = lock().await;
+            assert!(
+                !matches!(lease, Err(Error::Locked { .. })),
+                "waiter {place} has not got a released lock"
+            );
+            let lease = lease?;
+            let released_at = base::runtime::now();
+            lease.release().await.map(|_| (lease.token(), released_at))
+        };
+        let release = async {
+            sleep(2 * ARRIVAL_GAP).await;
+            first.release().await.map(|_| base::runtime::now())
+        };
+        let (released_at, earlier, later) = futures::future::try_join3(release, wait(0), wait(1)).await?;
+        assert!(earlier.0 < later.0, "the later waiter has got the lock first");
+        assert!(
+            later.1.since(released_at) < HANDOVER_MAX / 2,
+            "a waiter has slept through a release"
+        );
+        Ok(())
     }
 
     /// Returns the sessions that exist at `ts`.

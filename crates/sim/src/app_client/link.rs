@@ -120,8 +120,15 @@ impl Link {
 
 impl Simulator for Link {
     fn send(&self, store: StoreId, request: StoreRequest) -> BoxFuture<'static, Result<StoreResponse, Status>> {
+        let held = match &request {
+            StoreRequest::WaitLease(request) => Duration::from_millis(request.wait_ms),
+            _ => Duration::ZERO,
+        };
         let request = Box::new(request);
-        let response = self.ask(Node::Store(store.0), self.timeout, |id| Message::WireRequest { id, request });
+        let response = self.ask(Node::Store(store.0), self.timeout + held, |id| Message::WireRequest {
+            id,
+            request,
+        });
         let response = response.map(|message| match message {
             Some(Message::WireResponse { response, .. }) => {
                 let unknown = || Status::unavailable("the store does not know whether the request took effect");

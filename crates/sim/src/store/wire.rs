@@ -75,6 +75,7 @@ pub async fn serve(txn: &Txn, call: Call, request: StoreRequest) -> Option<Store
         CheckSecondaryLocks => check_secondaries -> CheckSecondaryLocksResponse.error,
         ResolveLock => resolve -> ResolveLockResponse.error,
         Apply => apply -> ApplyResponse.error,
+        WaitLease => wait_lease -> WaitLeaseResponse.error,
     }
 }
 
@@ -118,18 +119,31 @@ fn key_error(error: WireError) -> Option<Box<KeyError>> {
     }
 }
 
-fn read_options(context: Option<&Context>, version: u64, needs_commit_ts: bool) -> ReadOptions {
+/// Returns the options and the response's `ferrite_read_ts`, unless the read must not run.
+async fn begin_read(
+    txn: &Txn,
+    call: &Call,
+    context: Option<&Context>,
+    version: u64,
+    needs_commit_ts: bool,
+) -> Option<(ReadOptions, u64)> {
     let mut options = wire::read_options(context, version);
     if needs_commit_ts {
         options.require_commit_ts();
     }
-    options
+    let takes_ts = context.is_some_and(|context| context.ferrite_takes_ts);
+    let read_ts = txn.begin_read(call, takes_ts, &mut options).await?;
+    Some((options, read_ts))
 }
 
 async fn get(txn: &Txn, call: &Call, request: kvrpcpb::GetRequest) -> Result<kvrpcpb::GetResponse> {
-    let options = read_options(request.context.as_deref(), request.version, false);
+    let begun = begin_read(txn, call, request.context.as_deref(), request.version, false).await;
+    let Some((options, ferrite_read_ts)) = begun else {
+        return Ok(Default::default());
+    };
     let found = txn.get(call, request.key, options).await?;
     Ok(kvrpcpb::GetResponse {
+        ferrite_read_ts,
         not_found: found.is_none(),
         ferrite_expires_at: found.as_ref().map_or(0, |found| found.expires_at.seconds()),
         value: found.map(|found| found.value).unwrap_or_default(),
@@ -138,15 +152,29 @@ async fn get(txn: &Txn, call: &Call, request: kvrpcpb::GetRequest) -> Result<kvr
 }
 
 async fn batch_get(txn: &Txn, call: &Call, request: kvrpcpb::BatchGetRequest) -> Result<kvrpcpb::BatchGetResponse> {
-    let options = read_options(request.context.as_deref(), request.version, request.need_commit_ts);
+    let begun = begin_read(txn, call, request.context.as_deref(), request.version, request.need_commit_ts).await;
+    let Some((options, ferrite_read_ts)) = begun else {
+        return Ok(Default::default());
+    };
     Ok(kvrpcpb::BatchGetResponse {
         pairs: txn.batch_get(call, request.keys, options, request.need_commit_ts).await?,
+        ferrite_read_ts,
         ..Default::default()
     })
 }
 
 async fn scan(txn: &Txn, call: &Call, request: kvrpcpb::ScanRequest) -> Result<kvrpcpb::ScanResponse> {
-    let options = read_options(request.context.as_deref(), request.version, request.ferrite_need_commit_ts);
+    let begun = begin_read(
+        txn,
+        call,
+        request.context.as_deref(),
+        request.version,
+        request.ferrite_need_commit_ts,
+    )
+    .await;
+    let Some((options, ferrite_read_ts)) = begun else {
+        return Ok(Default::default());
+    };
     let scan = Scan {
         start: request.start_key,
         end: request.end_key,
@@ -159,6 +187,7 @@ async fn scan(txn: &Txn, call: &Call, request: kvrpcpb::ScanRequest) -> Result<k
     };
     Ok(kvrpcpb::ScanResponse {
         pairs: txn.scan(call, scan, options).await?.decode(),
+        ferrite_read_ts,
         ..Default::default()
     })
 }
@@ -240,6 +269,10 @@ async fn resolve(txn: &Txn, call: &Call, request: kvrpcpb::ResolveLockRequest) -
 
 async fn apply(txn: &Txn, call: &Call, request: kvrpcpb::ApplyRequest) -> Result<kvrpcpb::ApplyResponse> {
     txn.apply(call, request).await
+}
+
+async fn wait_lease(txn: &Txn, call: &Call, request: kvrpcpb::WaitLeaseRequest) -> Result<kvrpcpb::WaitLeaseResponse> {
+    txn.wait_lease(call, request).await
 }
 
 async fn run(txn: &Txn, call: &Call, command: impl FnOnce(Keys) -> Result<Command>) -> Result<Output> {

@@ -172,6 +172,7 @@ impl World {
                 request: Some(Request::Resolve(Resolve {
                     accepts_idle_set: consumer.rng.chance(ACCEPT_SHARE),
                     ts: consumer.replay.newest.0,
+                    regions: Vec::new(),
                 })),
                 extensions: Some(Extensions::default()),
                 ..ChangeDataRequest::default()

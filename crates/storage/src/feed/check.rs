@@ -7,16 +7,20 @@ use std::time::Duration;
 
 use base::{RegionId, Ts, runtime};
 use engine::kv;
-use feed::{Check, Event, InFlight, Pass, Passed, Target};
+use feed::{Check, Event, InFlight, Limits, Pass, Passed, Target};
 use futures::StreamExt;
 use futures::future::join_all;
 use futures::stream::FuturesUnordered;
 use proto::kvrpcpb::LockInfo;
+use txn::mvcc::ReadOptions;
 
 use super::Feeds;
 use crate::call;
+use crate::injected_bugs::{self, Bug};
 
 const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
+/// After this, a check reports what it has, and the next round goes on.
+const WRITE_WAIT_MAX: Duration = Duration::from_millis(20);
 /// The results that share an event, and so the regions that can share a message.
 const RESULTS_MAX: usize = 4096;
 const PUSHES_MAX: usize = 256;
@@ -66,11 +70,37 @@ impl Feeds {
     /// Takes a timestamp from the TSO, and then notes the writes in flight.
     async fn in_flight(&self) -> Option<InFlight> {
         let now = self.stamper.timestamp(runtime::now() + CHECK_TIMEOUT).await?;
-        Some(InFlight {
+        Some(self.in_flight_after(now))
+    }
+
+    fn in_flight_after(&self, now: Ts) -> InFlight {
+        InFlight {
             now,
             commits: self.parts.txn.concurrency().locks_in_flight(),
             stamps: self.stamper.in_flight(),
-        })
+        }
+    }
+
+    /// Returns a region's limits. It first waits briefly for the writes that keep them below what a consumer awaits, which often
+    /// include the write that it has just been sent.
+    async fn limits_of(&self, target: &Target, in_flight: &InFlight) -> Limits {
+        let (region, awaited) = (&target.leadership.region, target.awaited.min(in_flight.now));
+        let limits = in_flight.limits_of(region);
+        if limits.txn >= awaited {
+            return limits;
+        }
+        runtime::reach("feed_awaited_writes");
+        let (until, options) = (runtime::now() + WRITE_WAIT_MAX, ReadOptions::snapshot(awaited));
+        let commits = (self.parts.txn).wait_for_commits(&region.start_key, &region.end_key, &options, until);
+        let _perhaps_in_time = commits.await;
+        self.stamper.wait_for_writes(target.region(), awaited, until).await;
+        if injected_bugs::on(Bug::AwaitedCheckSkipsWrites) {
+            return Limits {
+                txn: limits.now,
+                ..limits
+            };
+        }
+        self.in_flight_after(in_flight.now).limits_of(region)
     }
 
     /// Returns the result of a check that needs no read.
@@ -96,7 +126,7 @@ impl Feeds {
 
     /// Confirms a leader by its lease or by a read index.
     async fn check_by_read(&self, target: Target, in_flight: &InFlight) -> (Target, Check) {
-        let region = &target.leadership.region;
+        let (region, limits) = (&target.leadership.region, self.limits_of(&target, in_flight).await);
         let ctx = kv::Context {
             region: RegionId(region.id),
             epoch: region.region_epoch.unwrap_or_default(),
@@ -105,7 +135,7 @@ impl Feeds {
         };
         let call = call::internal_call(ctx, runtime::now() + CHECK_TIMEOUT);
         let check = match call::snapshot(&*self.parts.kv, &call, call.now).await {
-            Ok(snapshot) if snapshot.term() == target.leadership.term => Check::Confirmed(in_flight.limits_of(region)),
+            Ok(snapshot) if snapshot.term() == target.leadership.term => Check::Confirmed(limits),
             Ok(_) => Check::Lost(not_leader(&target)),
             Err(error @ (kv::Error::NotLeader { .. } | kv::Error::RegionNotFound { .. } | kv::Error::EpochNotMatch { .. })) => {
                 Check::Lost(error)

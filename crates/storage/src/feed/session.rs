@@ -14,6 +14,7 @@ use super::{Feeds, STOPPING};
 use crate::call;
 
 const STREAMS_MAX: usize = 16_384;
+const NAMED_REGIONS_MAX: usize = 64;
 /// How long a registration waits for the TSO, and for a region whose leader is not known to be this store.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(1);
 const CONGESTION_POLL: Duration = Duration::from_millis(20);
@@ -144,8 +145,10 @@ impl Session {
                 if resolve.accepts_idle_set {
                     inbox.post([Event::AcceptsIdleSet(stream)]);
                 }
-                let ts = Ts(resolve.ts);
-                Event::Awaits { stream, ts }
+                // A longer list means all regions.
+                let named = Some(&resolve.regions).filter(|regions| regions.len() <= NAMED_REGIONS_MAX);
+                let (ts, regions) = (Ts(resolve.ts), named.into_iter().flatten().copied().map(RegionId).collect());
+                Event::Awaits { stream, ts, regions }
             }
             Some(Request::NotifyTxnStatus(_)) => return,
         };

@@ -21,7 +21,7 @@ use crate::{budget, throttle};
 impl Txn {
     /// Runs an atomic batch on the call's region. It waits briefly for a commit in progress on one of its keys.
     pub async fn apply(&self, call: &Call, request: ApplyRequest) -> Result<ApplyResponse> {
-        let start_ts = Ts(request.start_ts);
+        let (start_ts, is_spare) = (Ts(request.start_ts), request.is_spare);
         let apply = Apply::new(batch_of(request, self.keys(call)?)?)?;
         let command = Arc::new(Command::Apply(apply));
         self.check_issued(start_ts).await?;
@@ -31,15 +31,26 @@ impl Txn {
         let cost = || throttle::command_cost(&command);
         self.throttle.admit(call, cost).await.map_err(read::region)?;
         // Only a failure can exceed the budget. It is recorded by then, so the second run is a duplicate with the same verdict.
-        let verdict = budget::run(call.deadline, |quota| self.run_batch(call, &command, quota)).await?;
-        response_of(verdict, start_ts)
+        let ended = budget::run(call.deadline, |quota| self.run_batch(call, &command, quota)).await;
+        match ended.and_then(|(verdict, spare)| response_of(verdict, spare, start_ts)) {
+            Err(Error::Txn(TxnError::BelowSafePoint { .. } | TxnError::BrokenHistory { .. })) if is_spare => {
+                response_of(Verdict::Outdated, None, start_ts)
+            }
+            response => response,
+        }
     }
 
-    async fn run_batch(&self, call: &Call, command: &Arc<Command>, quota: fn() -> ResponseQuota) -> Result<Verdict> {
+    /// Returns the verdict and the spare timestamp.
+    async fn run_batch(
+        &self,
+        call: &Call,
+        command: &Arc<Command>,
+        quota: fn() -> ResponseQuota,
+    ) -> Result<(Verdict, Option<Ts>)> {
         let mut watch = (self.shell.contention).watch(call, command.keys().next().expect("a batch has a key"));
         loop {
             let locked = match self.submit(call.ctx.clone(), command.clone(), call.deadline).await {
-                Ok(Output::Applied(verdict)) => return admit(verdict, quota),
+                Ok(Output::Applied { verdict, spare }) => return Ok((admit(verdict, quota)?, spare)),
                 Ok(other) => unreachable!("output of another command: {other:?}"),
                 Err(TxnError::Locked(locked)) => locked,
                 Err(error) => return Err(error.into()),
@@ -80,6 +91,8 @@ fn batch_of(request: ApplyRequest, keys: Keys) -> Result<Batch> {
         updates: updates.collect::<Result<_>>()?,
         txn_source: request.context.map_or(0, |context| context.txn_source),
         commit_ts_range: Ts(request.min_commit_ts)..=commit_ts_max,
+        is_spare: request.is_spare,
+        spare_count: request.spare_count,
     })
 }
 
@@ -115,12 +128,16 @@ fn update_of(mutation: ApplyMutation, keys: Keys) -> Result<Update> {
     Ok(Update { key, op, ttl, keeps_ttl })
 }
 
-fn response_of(verdict: Verdict, start_ts: Ts) -> Result<ApplyResponse> {
-    let mut response = ApplyResponse::default();
+fn response_of(verdict: Verdict, spare: Option<Ts>, start_ts: Ts) -> Result<ApplyResponse> {
+    let mut response = ApplyResponse {
+        spare_ts: spare.map_or(0, |ts| ts.0),
+        ..ApplyResponse::default()
+    };
     match verdict {
         Verdict::Committed { commit_ts, counters } => (response.commit_ts, response.counters) = (commit_ts.0, counters),
         Verdict::Failed { index, error, current } => response.failure = Some(failure_of(index, error, current)),
         Verdict::RolledBack => response.rolled_back = true,
+        Verdict::Outdated => response.outdated = true,
         Verdict::Unknown { cause, at } => return Err(TxnError::BrokenHistory { ts: start_ts, cause, at }.into()),
     }
     Ok(response)

@@ -4,11 +4,9 @@
 //! A break is stored and published before it changes any data. A read compares its timestamp with the store's newest break
 //! after it has taken its snapshot. Only an older read looks for the breaks of its keys, and finds them in that same snapshot.
 
-use std::time::Duration;
-
 use base::{Ts, runtime};
 use engine::kv::claims::Target;
-use engine::kv::{self, FeedState, Range, ReadMark, SnapshotRef, Tap, feed_state};
+use engine::kv::{self, FeedState, Range, ReadMark, SnapshotRef, Tap};
 use proto::kvrpcpb::KeyRange;
 use txn::{Command, Error as TxnError};
 
@@ -17,19 +15,13 @@ use super::{Error, Result, Txn};
 use crate::call::{self, Call};
 use crate::offload;
 
-const BREAK_POLL_INTERVAL: Duration = Duration::from_millis(10);
-
 impl Txn {
     /// Waits for the range deletions and ingestions that may be dated before `ts`.
     pub(super) async fn wait_for_breaks(&self, call: &Call, ts: Ts) -> Result<()> {
         let Some(stamper) = self.stamper() else { return Ok(()) };
-        let is_earlier = |(of, below)| [call.ctx.region, feed_state::STORE].contains(&of) && below < ts;
-        while stamper.in_flight().into_iter().any(is_earlier) {
-            if runtime::now() >= call.deadline {
-                let reason = "a range deletion or an ingestion is in progress";
-                return Err(region(kv::Error::Busy { reason }));
-            }
-            runtime::sleep(BREAK_POLL_INTERVAL).await;
+        if !stamper.wait_for_writes(call.ctx.region, ts, call.deadline).await {
+            let reason = "a range deletion or an ingestion is in progress";
+            return Err(region(kv::Error::Busy { reason }));
         }
         Ok(())
     }
@@ -125,6 +117,8 @@ mod tests {
     use bytes::Bytes;
     use txn::mvcc::ReadOptions;
 
+    use std::time::Duration;
+
     use super::*;
     use crate::inbox::Inbox;
     use crate::stamps::Stamper;
@@ -152,7 +146,7 @@ mod tests {
                 tokio::task::yield_now().await;
             }
             let mut get = pin!(txn.get(&call, "k".into(), ReadOptions::snapshot(store.timestamp())));
-            assert!(runtime::timeout(3 * BREAK_POLL_INTERVAL, &mut get).await.is_err());
+            assert!(runtime::timeout(Duration::from_millis(30), &mut get).await.is_err());
             store.kv.release_write();
             get.await
         };

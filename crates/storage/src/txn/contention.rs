@@ -115,6 +115,11 @@ impl Contention {
         command.keys().for_each(|key| self.slot(key).unlocked.notify_waiters());
     }
 
+    /// Returns a future that completes when a lock on `key` may have been released after this call.
+    pub fn unlocked(&self, key: &Key) -> Notified<'_> {
+        self.slot(key).unlocked.notified()
+    }
+
     /// Starts to watch `key`, the request's first key.
     pub fn watch(&self, call: &Call, key: &Key) -> LockWatch<'_> {
         let slot = self.slot(key);

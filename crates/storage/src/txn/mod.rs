@@ -13,15 +13,17 @@ mod apply;
 mod backup;
 mod breaks;
 mod commit;
-mod commit_timestamps;
 mod contention;
 pub mod deadlock;
 mod expiry;
+mod first_read;
 #[cfg(test)]
 mod fixture;
 pub mod flashback;
 pub mod gc;
 pub mod keys;
+mod lease_queues;
+mod lease_wait;
 mod pairs;
 pub mod ranges;
 pub mod read;
@@ -29,6 +31,7 @@ pub mod replica;
 mod shared_gets;
 mod shell;
 pub mod sweep;
+mod timestamps;
 mod ts_validator;
 pub mod wire;
 
@@ -59,10 +62,10 @@ use crate::stamps::Stamper;
 pub use crate::stamps::Timestamps;
 use crate::throttle::{self, Throttle};
 use crate::trace::{self, Stage};
-pub use commit_timestamps::TimestampRanges;
 use keys::Keys;
 pub use shared_gets::SharedGets;
 use shell::Shell;
+pub use timestamps::{LocalTimestamps, TimestampRanges};
 use ts_validator::TsValidator;
 
 /// Why a transactional request failed.
@@ -170,6 +173,12 @@ impl Txn {
             min_commit_ts_cache: Arc::default(),
             level: OnceLock::new(),
         }
+    }
+
+    /// Takes timestamps from `local` whenever it has some.
+    pub fn prefer_local_timestamps(&self, local: LocalTimestamps) {
+        let is_first = self.shell.timestamp_queue.local.set(local).is_ok();
+        assert!(is_first, "a process has one PD member");
     }
 
     pub fn follow_level(&self, level: SharedLevel) {

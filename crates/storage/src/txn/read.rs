@@ -8,8 +8,9 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
-use base::{Ts, codec, runtime};
+use base::{MonoTime, Ts, codec, runtime};
 use bytes::{BufMut, Bytes, BytesMut};
 use engine::kv::{self, RegionSnapshot, SnapshotRef, view};
 use limits::{LimitExceeded, ResponseQuota};
@@ -23,7 +24,7 @@ use super::expiry::may_have_expired;
 use super::keys::encode_boundary;
 use super::pairs::{Blocker, Collected, PairCollector, ScanCollector};
 use super::{Error, Result, Txn, wire};
-use crate::call::{self, Backoff, Call};
+use crate::call::{self, Call};
 use crate::offload::{self, KeysAhead, SliceTimer};
 use crate::{budget, trace};
 
@@ -32,6 +33,9 @@ const SMALL_HISTORY_BYTES: usize = 1 << 20;
 
 /// A batch get of more keys does not wait for locks, because it would have to read all of them again.
 const WAITING_KEYS_MAX: usize = 32;
+
+/// After this, a scan reports the in-memory lock that blocks it.
+const MEMORY_LOCK_WAIT_MAX: Duration = Duration::from_millis(500);
 
 /// The parameters of a scan. A reverse scan starts at its exclusive upper bound and ends at its inclusive lower bound. An empty
 /// end is unbounded.
@@ -349,11 +353,30 @@ impl Txn {
         end: &[u8],
         options: &ReadOptions,
     ) -> Result<bool> {
-        let (mut backoff, mut waited) = (Backoff::of(call), false);
+        if self.concurrency.check_range(start, end, options).is_ok() {
+            return Ok(false);
+        }
+        let until = call.now + MEMORY_LOCK_WAIT_MAX.min(call.deadline.since(call.now) / 2);
+        Box::pin(self.wait_for_commits(start, end, options, until)).await?;
+        Ok(true)
+    }
+
+    /// Waits until no in-memory lock blocks a read of an encoded range. At `until`, it fails with one that does.
+    pub(crate) async fn wait_for_commits(
+        &self,
+        start: &[u8],
+        end: &[u8],
+        options: &ReadOptions,
+        until: MonoTime,
+    ) -> txn::Result<()> {
         loop {
-            match self.concurrency.check_range(start, end, options) {
-                Err(TxnError::Locked(_)) if backoff.pause().await => waited = true,
-                outcome => return Ok(outcome.map(|()| waited)?),
+            let locked = match self.concurrency.check_range(start, end, options) {
+                Err(TxnError::Locked(locked)) => locked,
+                outcome => return outcome,
+            };
+            let unlocked = self.shell.contention.unlocked(&locked.key);
+            if self.concurrency.check_key(&locked.key, options).is_err() && runtime::timeout_at(until, unlocked).await.is_none() {
+                return self.concurrency.check_range(start, end, options);
             }
         }
     }

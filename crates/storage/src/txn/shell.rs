@@ -23,9 +23,10 @@ use txn::concurrency::ConcurrencyManager;
 use txn::scheduler::{CommitTimestampRequest, Config, Effects, Event, Job, JobResult, Scheduler, WriteTask, stripe_of};
 
 use super::Timestamps;
-use super::commit_timestamps::{CommitTimestampQueue, TimestampRanges};
 use super::contention::Contention;
 use super::deadlock::DetectSender;
+use super::lease_queues::LeaseQueues;
+use super::timestamps::{TimestampQueue, TimestampRanges};
 use crate::disk_reads::DiskReader;
 use crate::offload;
 use crate::stamps::{Stamp, Stamper};
@@ -35,13 +36,14 @@ const TIMESTAMP_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub struct Shell {
     pub contention: Contention,
+    pub lease_queues: Arc<LeaseQueues>,
+    pub timestamp_queue: Arc<TimestampQueue>,
     pub stamper: OnceLock<Arc<Stamper>>,
     /// The range deletions that may have a timestamp, but are not applied yet.
     range_deletions: AtomicU64,
     stripes: Vec<Stripe>,
     kv: Arc<dyn Kv>,
     timestamps: Timestamps,
-    commit_timestamps: Arc<CommitTimestampQueue>,
     waits: DetectSender,
     timer: Arc<Timer>,
     spawner: Spawner,
@@ -110,11 +112,12 @@ impl Shell {
         let shell = Arc::new(Shell {
             stripes: Scheduler::stripes(&config, &concurrency).into_iter().map(stripe).collect(),
             contention: Contention::new(config, concurrency),
+            lease_queues: LeaseQueues::new(kv.clone()),
             stamper: OnceLock::new(),
             range_deletions: AtomicU64::new(0),
             kv,
             timestamps,
-            commit_timestamps: CommitTimestampQueue::new(timestamp_ranges),
+            timestamp_queue: TimestampQueue::new(timestamp_ranges),
             waits,
             timer: timer.clone(),
             spawner: Spawner::current(),
@@ -219,6 +222,7 @@ impl Shell {
         }
         if let Some(command) = unlocked {
             self.contention.on_unlocked(&command);
+            self.lease_queues.on_unlocked(&command);
         }
         for task in timestamps {
             let shell = self.clone();
@@ -247,11 +251,11 @@ impl Shell {
 
     fn request_commit_timestamps(self: &Arc<Self>, stripe: usize, request: CommitTimestampRequest) {
         let (shell, CommitTimestampRequest { task, count }) = (self.clone(), request);
-        if count > 1 {
-            runtime::reach("batches_grouped");
-        }
         let reply = move |issued: Option<Ts>| shell.on(stripe, Event::CommitTimestamps { task, issued });
-        self.commit_timestamps.request(&self.spawner, count, Box::new(reply));
+        match self.timestamp_queue.try_take(count) {
+            Some(first) => reply(Some(first)),
+            None => self.timestamp_queue.request(&self.spawner, count, Box::new(reply)),
+        }
     }
 
     fn write(self: &Arc<Self>, stripe: usize, mut write: WriteTask) {

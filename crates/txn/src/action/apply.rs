@@ -18,6 +18,9 @@
 //! them, and an attempt from before either gets no result. A status check finds the commit record or else rolls the batch back,
 //! so a client that stops repeating a batch can still learn its outcome.
 //!
+//! A *spare* `start_ts` can be many records old. The search for its record may stop early, and the batch is then outdated and
+//! writes nothing. That is safe because a client marks only an attempt that no other precedes (RFC 52).
+//!
 //! # Example
 //!
 //! ```text
@@ -28,8 +31,8 @@
 //! 10 and 12 again               unused      none                 1, and the check fails: n is 1
 //! ```
 
+use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
-use std::collections::{BTreeMap, BTreeSet};
 
 use base::Ts;
 use base::apply::{decode_counter, encode_counter};
@@ -47,6 +50,9 @@ use crate::write::{Write, WriteKind};
 
 /// Once the failures of a group return this many bytes, a batch that would add another value is rejected as busy.
 const RETURNED_BYTES_MAX: usize = 1 << 20;
+/// The records that a group searches for its spare start timestamps: this many, and a few more for each batch.
+const SPARE_SEARCH_RECORDS: usize = 256;
+const SPARE_SEARCH_RECORDS_PER_BATCH: usize = 4;
 const TOO_MANY_VALUES: &str = "too many failed batches return large values";
 
 /// A put or a delete, with its commit timestamp.
@@ -85,9 +91,14 @@ impl Action<'_> {
     pub(super) fn apply(&mut self, apply: &Apply) -> Result<Output> {
         let mut group = self.load_group(apply)?;
         let mut outputs = Vec::with_capacity(apply.batches().len());
+        let mut unused = apply.first_commit_ts.0 + apply.batches().len() as u64;
         for (commit_ts, batch) in (apply.first_commit_ts.0..).map(Ts).zip(apply.batches()) {
+            let spare = (batch.spare_count > 0).then_some(Ts(unused));
+            if !injected_bugs::on(Bug::SpareIssuedTwice) {
+                unused += u64::from(batch.spare_count);
+            }
             outputs.push(match self.apply_batch(&mut group, batch, commit_ts) {
-                Ok(verdict) => Ok(Output::Applied(verdict)),
+                Ok(verdict) => Ok(Output::Applied { verdict, spare }),
                 Err(error) if concerns_one_batch(&error) => Err(error),
                 Err(error) => return Err(error),
             });
@@ -114,14 +125,15 @@ impl Action<'_> {
                 self.keep(state.lock.as_ref().map_or(0, Lock::bytes))?;
             }
         }
-        let mut candidates: BTreeMap<&Key, BTreeSet<Ts>> = BTreeMap::new();
+        let mut candidates: BTreeMap<&Key, BTreeMap<Ts, bool>> = BTreeMap::new();
         for batch in apply.batches().iter().filter(|_| !injected_bugs::on(Bug::BatchAppliedTwice)) {
             if group.keys[batch.primary()].newest_record_ts >= batch.start_ts {
-                candidates.entry(batch.primary()).or_default().insert(batch.start_ts);
+                let batches = candidates.entry(batch.primary()).or_default();
+                *batches.entry(batch.start_ts).or_insert(true) &= batch.is_spare;
             }
         }
         for (primary, batches) in candidates {
-            self.load_endings(&mut group, primary, &batches)?;
+            self.load_endings(&mut group, primary, batches)?;
         }
         Ok(group)
     }
@@ -142,17 +154,27 @@ impl Action<'_> {
         })
     }
 
-    /// Searches the records of `primary` for those of `batches`, in one pass.
-    fn load_endings<'a>(&self, group: &mut Group<'a>, primary: &'a Key, batches: &BTreeSet<Ts>) -> Result<()> {
+    /// Searches the records of `primary` for those of `batches`, in one pass. Each start timestamp says whether it is a spare.
+    fn load_endings<'a>(&self, group: &mut Group<'a>, primary: &'a Key, mut batches: BTreeMap<Ts, bool>) -> Result<()> {
         let mut versions = self.reader.versions(primary, Ts::MAX)?;
+        let (mut searched, searched_max) = (0, SPARE_SEARCH_RECORDS + SPARE_SEARCH_RECORDS_PER_BATCH * batches.len());
         while let Some((ts, write)) = versions.next()?
-            && batches.first().is_some_and(|oldest| ts >= *oldest)
+            && batches.first_key_value().is_some_and(|(oldest, _)| ts >= *oldest)
         {
-            if write.rolls_back() && batches.contains(&ts) {
+            searched += 1;
+            if searched == searched_max {
+                for (start_ts, _) in batches.extract_if(..=ts, |_, is_spare| *is_spare) {
+                    group
+                        .endings
+                        .entry((primary, start_ts))
+                        .or_insert(Ending::Known(Verdict::Outdated));
+                }
+            }
+            if write.rolls_back() && batches.contains_key(&ts) {
                 let ending = Ending::Known(Verdict::RolledBack);
                 group.endings.entry((primary, ts)).or_insert(ending);
             }
-            if write.start_ts < ts && batches.contains(&write.start_ts) {
+            if write.start_ts < ts && batches.contains_key(&write.start_ts) {
                 let ending = if write.is_rollback() {
                     Ending::Failed(ts)
                 } else {

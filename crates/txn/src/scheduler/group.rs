@@ -96,6 +96,9 @@ impl Scheduler {
             self.set_state(now, follower, State::Following);
         }
         metrics::GROUP_BATCHES.observe(batches as f64);
+        if batches > 1 {
+            base::runtime::reach("batches_grouped");
+        }
         self.task(id).group = Some(Box::new(Group {
             followers,
             deadline,
@@ -116,7 +119,7 @@ impl Scheduler {
         self.set_state(now, id, State::Stamping(snapshot));
         fx.commit_timestamps.push(CommitTimestampRequest {
             task: id,
-            count: apply.batches().len() as u32,
+            count: apply.timestamp_count(),
         });
     }
 

@@ -26,7 +26,7 @@ pub struct Check {
 /// add, min and max store their operand.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Mutation {
-    pub(super) key: Bytes,
+    pub(in crate::txn) key: Bytes,
     pub(super) op: Op,
     pub(super) ttl: Ttl,
     pub(super) keeps_ttl: bool,

@@ -20,17 +20,15 @@ use super::{Applied, Check, Mutation};
 use crate::txn::{Transaction, TxnClient, TxnOptions};
 use crate::{CommitToken, Error, Isolation, KeyRange};
 
-/// For Ferrite's HTTP API: locks that one commit can take over. Dropping it releases them.
-#[doc(hidden)]
-pub struct Hold {
+/// Locks that one commit can take over. Dropping it releases them.
+pub(in crate::txn) struct Hold {
     pub token: CommitToken,
     txn: Transaction,
 }
 
 impl TxnClient {
     /// Waits for the locks of `keys`. They expire a few seconds after `term`.
-    #[doc(hidden)]
-    pub async fn hold(&self, keys: &[Bytes], term: Duration) -> Result<Hold, Error> {
+    pub(in crate::txn) async fn hold(&self, keys: &[Bytes], term: Duration) -> Result<Hold, Error> {
         let first = keys.first().ok_or_else(|| Error::invalid("a hold needs a key"))?;
         let (token, mut call) = (self.reserve_token(first.clone()).await?, self.call());
         let start_ts = token.start_ts;
@@ -49,8 +47,7 @@ impl TxnClient {
     }
 
     /// Like [`TxnClient::apply_with`], in the transaction of `hold` and with its token.
-    #[doc(hidden)]
-    pub async fn apply_held(
+    pub(in crate::txn) async fn apply_held(
         &self,
         checks: Vec<Check>,
         mutations: Vec<Mutation>,

@@ -122,7 +122,7 @@ impl TxnClient {
                     setbacks.insert(start_ts);
                     call.again(Error::RolledBack { start_ts }).await?;
                 }
-                Ok(Sent::Split) => {}
+                Ok(Sent::Split | Sent::Outdated) => {}
                 Err(error) if error.hint() == Hint::RetryTransaction => {
                     queues = true;
                     far_keys
@@ -222,7 +222,7 @@ async fn commit(core: Arc<Core>, far: Plan, begun: MonoTime, near: Batch, mut ca
                 .await;
         }
         Ok(Sent::Response(_) | Sent::RolledBack(_)) => core.roll_back_later(far.start_ts, keys, call.left()).await,
-        Ok(Sent::Locked(_) | Sent::Split) | Err(_) => {
+        Ok(Sent::Locked(_) | Sent::Split | Sent::Outdated) | Err(_) => {
             core.roll_back_later(far.start_ts, keys, call.left()).await;
             core.background
                 .run(Box::pin(record_rollback(core.clone(), far)), call.left())

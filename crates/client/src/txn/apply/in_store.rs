@@ -8,8 +8,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use base::apply::{Condition, CounterError, CounterOp, decode_counter};
+use base::apply::{Condition, CounterError, CounterOp, SPARE_AGE_MAX, decode_counter};
 use base::expiry::Expiry;
+use base::level::gates;
 use base::{Ts, runtime};
 use bytes::Bytes;
 use proto::kvrpcpb::apply_failure::Reason;
@@ -18,6 +19,7 @@ use proto::kvrpcpb::{
 };
 
 use super::batch::{Batch, Check, Mutation, Op};
+use super::reserved::TOKEN_TIMESTAMPS;
 use super::{Applied, counter_error};
 use crate::cache::Region;
 use crate::call::Call;
@@ -43,6 +45,8 @@ pub(super) enum Sent {
     /// It has a commit timestamp or a failure.
     Response(ApplyResponse),
     RolledBack(Ts),
+    /// Its start timestamp was a spare, and too old.
+    Outdated,
     Locked(LockInfo),
     /// Its keys are in several regions.
     Split,
@@ -72,11 +76,19 @@ impl Core {
             return Box::pin(self.apply_with_token(call, batch, token)).await;
         }
         let (mut request, bounds) = request_of(&self.router.form, batch);
+        request.spare_count = self.router.pd.has(gates::STORE_TIMESTAMPS).into();
+        let mut may_be_outdated = true;
         while self.region_of(call, &bounds).await?.is_some() {
-            request.start_ts = self.router.pd.timestamp_within(call).await?.0;
+            let spare = self.spares.take(1, SPARE_AGE_MAX);
+            request.is_spare = spare.is_some() && may_be_outdated;
+            request.start_ts = match spare {
+                Some(ts) => ts.0,
+                None => self.router.pd.timestamp_within(call).await?.0,
+            };
             match self.decide_batch(call, batch, &request, &bounds, PATIENCE).await {
                 Ok(Sent::Response(response)) => return self.applied(batch, response).map(Some),
                 Ok(Sent::RolledBack(start_ts)) => call.again(Error::RolledBack { start_ts }).await?,
+                Ok(Sent::Outdated) => may_be_outdated = false,
                 Ok(Sent::Locked(_) | Sent::Split) => break,
                 Err(error) if error.hint() == Hint::RetryTransaction => call.pause(Cause::Stale, 0, error).await?,
                 Err(error) => return Err(error),
@@ -96,8 +108,15 @@ impl Core {
         reordered.mutations[..=at].rotate_right(1);
         let (mut request, bounds) = request_of(&self.router.form, &reordered);
         request.start_ts = token.start_ts.0;
+        if self.router.pd.has(gates::STORE_TIMESTAMPS) {
+            (request.is_spare, request.spare_count) = (token.is_spare, TOKEN_TIMESTAMPS);
+        }
         match self.decide_batch(call, &reordered, &request, &bounds, PATIENCE).await {
             Ok(Sent::Response(response)) => self.applied(batch, in_order_of(batch, at, response)).map(Some),
+            Ok(Sent::Outdated) => Err(Error::refused(
+                ErrorCode::BelowSafePoint,
+                "the commit token is too old: use a new one",
+            )),
             Ok(Sent::RolledBack(_) | Sent::Locked(_) | Sent::Split) | Err(Error::RolledBack { .. }) => Ok(None),
             Err(error) => Err(error),
         }
@@ -149,7 +168,7 @@ impl Core {
 
     /// Repeats the request until its response is final, or something prevents that. An unanswered attempt may still apply.
     async fn send_batch(
-        &self,
+        self: &Arc<Self>,
         call: &mut Call,
         request: &ApplyRequest,
         bounds: &[Bytes; 2],
@@ -157,13 +176,23 @@ impl Core {
     ) -> Result<Sent, Error> {
         let form = &self.router.form;
         while let Some(region) = self.region_of(call, bounds).await? {
-            let Some(mut response) = self.router.one_try(call, &region, request.clone()).await? else {
+            let (mut attempt, sent_at) = (request.clone(), runtime::now());
+            attempt.is_spare &= !call.is_undetermined();
+            let Some(mut response) = self.router.one_try(call, &region, attempt).await? else {
                 if injected_bugs::on(Bug::UnsettledBatchReleased) && request.min_commit_ts > 0 {
                     return Ok(Sent::RolledBack(Ts(request.start_ts)));
                 }
                 continue;
             };
+            if response.outdated {
+                runtime::reach("spare_outdated");
+                self.spares.clear();
+            }
+            if response.spare_ts > 0 && request.spare_count > 0 {
+                self.add_spares(Ts(response.spare_ts), request.spare_count, sent_at);
+            }
             let lock = match response.error.take().map(|error| KeyFailure::of(*error)) {
+                None if response.outdated => return Ok(Sent::Outdated),
                 None if response.rolled_back => return Ok(Sent::RolledBack(Ts(request.start_ts))),
                 None => return Ok(Sent::Response(response)),
                 Some(KeyFailure::Locked(lock)) => *lock,

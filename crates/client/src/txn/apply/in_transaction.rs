@@ -13,6 +13,7 @@ use super::after_reads::EarlierReads;
 use super::batch::{Batch, Verdict};
 use super::reserved::Starts;
 use crate::call::Call;
+use crate::txn::start::Start;
 use crate::txn::{RunOptions, RunStep, Transaction, TxnClient};
 use crate::{Error, ErrorCode};
 
@@ -26,9 +27,12 @@ pub(super) enum Attempts {
 impl TxnClient {
     /// Evaluates a batch without mutations on one snapshot.
     pub(super) async fn check_only(&self, call: &mut Call, batch: &Batch) -> Result<Applied, Error> {
-        let commit_ts = self.core.router.pd.timestamp_within(call).await?;
-        let keys = self.wire_keys(batch.read_keys());
-        let entries = self.snapshot(commit_ts).entries_wire(call, keys).await?;
+        let (start, keys) = (
+            Start::new(self.core.clone(), self.deadline),
+            self.wire_keys(batch.read_keys()),
+        );
+        let (commit_ts, pairs) = start.batch_get(call, keys, true).await?;
+        let entries = self.core.router.user_entries(pairs)?;
         Ok(match batch.evaluate(&entries)? {
             Verdict::Passed { counters, .. } => Applied::Committed { commit_ts, counters },
             Verdict::CheckFailed { index, current } => Applied::CheckFailed { index, current },

@@ -17,6 +17,7 @@
 
 use std::ops::Range;
 use std::sync::Arc;
+use std::time::Duration;
 
 use base::{Ts, runtime};
 use bytes::Bytes;
@@ -30,7 +31,9 @@ use crate::txn::{Core, Outcome, Snapshot, Transaction, TxnClient};
 use crate::{CommitToken, Error, ErrorCode};
 
 /// The timestamps of a token. Another number needs another version of the text form.
-const TIMESTAMPS: u32 = 12;
+pub(super) const TOKEN_TIMESTAMPS: u32 = 12;
+/// A token starts with a spare timestamp only if that is this young, so that it lasts about as long as a new one.
+const SPARE_TOKEN_AGE_MAX: Duration = Duration::from_millis(100);
 
 /// Where the transactions of a batch get their start timestamps.
 pub(super) enum Starts {
@@ -83,7 +86,10 @@ impl TxnClient {
     pub async fn reserve_token(&self, key: Bytes) -> Result<CommitToken, Error> {
         let (core, mut call) = (&self.core, self.call());
         core.require_ferrite("a commit token")?;
-        let first = core.router.pd.timestamps_within(&mut call, TIMESTAMPS).await?;
+        let first = match core.spares.take(TOKEN_TIMESTAMPS, SPARE_TOKEN_AGE_MAX) {
+            Some(first) => first,
+            None => core.router.pd.timestamps_within(&mut call, TOKEN_TIMESTAMPS).await?,
+        };
         Ok(CommitToken {
             reserved_for: Some(key.clone()),
             ..core.token(first, core.router.form.wire(key))
@@ -170,5 +176,5 @@ impl Core {
 }
 
 fn timestamps(token: &CommitToken) -> Range<u64> {
-    token.start_ts.0..token.start_ts.0.saturating_add(TIMESTAMPS.into())
+    token.start_ts.0..token.start_ts.0.saturating_add(TOKEN_TIMESTAMPS.into())
 }

@@ -13,6 +13,7 @@ use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
 use super::taken;
+use crate::call::Lane;
 use crate::txn::background::SpawnOnDrop;
 use crate::{Applied, Check, CommitToken, Error, Hint, Mutation, TxnClient};
 
@@ -172,7 +173,7 @@ impl Claim {
     /// Returns when a successful renewal was sent, or `None` if the record is gone or `deadline` has passed.
     async fn renew(&self, deadline: MonoTime) -> Option<MonoTime> {
         let client = TxnClient {
-            is_urgent: true,
+            lane: Lane::Urgent,
             ..self.client.clone()
         };
         let attempts = async {

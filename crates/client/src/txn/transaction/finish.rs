@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use base::level::gates;
 use base::{MonoTime, Ts, runtime};
 use bytes::Bytes;
 
@@ -47,12 +48,19 @@ impl Transaction {
             validation = Box::pin(self.validation(&mut call, plan.as_ref())).await?;
         }
         let Some(mut plan) = plan else { return Ok(None) };
-        plan.async_commit = self.options.async_commit && validation.is_empty() && plan.may_commit_async();
+        let (needs_new_ts, is_validated) = (!is_fresh && !self.options.causal, !validation.is_empty());
+        if !is_validated {
+            validation.read_ts = plan.start_ts;
+        }
         plan.validation = validation;
-        plan.one_phase =
-            self.options.one_phase && (plan.validation.is_empty() || Box::pin(self.core.fits_one_step(&mut call, &plan)).await?);
-        // In a one-step commit, the store takes the timestamp from PD.
-        if (plan.async_commit || plan.one_phase) && !plan.is_one_step() && !is_fresh && !self.options.causal {
+        // In a one-step commit, the store takes the timestamp from PD, which saves a round trip.
+        let saves_round_trip = needs_new_ts && plan.keys().next().is_some() && self.core.router.pd.has(gates::STORE_TIMESTAMPS);
+        let is_one_step =
+            self.options.one_phase && (is_validated || saves_round_trip) && self.core.fits_one_step(&mut call, &plan).await?;
+        plan.needs_new_ts = is_one_step;
+        plan.one_phase = is_one_step || (self.options.one_phase && !is_validated);
+        plan.async_commit = self.options.async_commit && !is_validated && !is_one_step && plan.may_commit_async();
+        if (plan.async_commit || plan.one_phase) && !is_one_step && needs_new_ts {
             plan.commit_ts_min = Ts(self.core.router.pd.timestamp_within(&mut call).await?.0 + 1);
         }
         let age = runtime::now().since(begun);

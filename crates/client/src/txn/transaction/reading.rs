@@ -92,12 +92,15 @@ impl Transaction {
         if let Some(seat) = self.seat_before_snapshot() {
             seat.before_first_read(std::slice::from_ref(&key), call.left()).await;
         }
-        let begun = self.start.take(&mut call).await?;
-        let latest = self.locks.keys.contains(&key).then(|| self.under_locks());
-        let snapshot = latest.as_ref().unwrap_or(&begun.snapshot);
-        let pair = snapshot.get_wire(&mut call, key.clone()).await?;
-        self.reads.on_pairs(pair.as_slice(), snapshot.ts());
-        if latest.is_none() {
+        let is_locked = self.locks.keys.contains(&key);
+        let (ts, pair) = if is_locked {
+            let latest = self.under_locks();
+            (latest.ts(), Box::pin(latest.get_wire(&mut call, key.clone())).await?)
+        } else {
+            self.start.get(&mut call, key.clone()).await?
+        };
+        self.reads.on_pairs(pair.as_slice(), ts);
+        if !is_locked {
             self.reads.on_key(&key, Seen::of(pair.as_ref()));
         }
         Ok(pair.map(|pair| pair.value))
@@ -117,12 +120,10 @@ impl Transaction {
             let first = Vec::from_iter(keys.iter().take(Subjects::MAX).cloned());
             seat.before_first_read(&first, call.left()).await;
         }
-        let begun = self.start.take(&mut call).await?;
         let (locked, others): (BTreeSet<Bytes>, _) = keys.into_iter().partition(|key| self.locks.keys.contains(key));
         let noted = (self.reads.is_serializable || self.seat.is_some()).then(|| others.clone());
-        let snapshot = begun.snapshot.with_commit_ts(needs_commit_ts);
-        let mut pairs = snapshot.batch_get_wire(&mut call, others).await?;
-        self.reads.on_pairs(&pairs, snapshot.ts());
+        let (ts, mut pairs) = self.start.batch_get(&mut call, others, needs_commit_ts).await?;
+        self.reads.on_pairs(&pairs, ts);
         for key in noted.iter().flatten() {
             self.reads.on_key(key, Seen::of(find(&pairs, key)));
         }

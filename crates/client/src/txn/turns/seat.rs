@@ -99,6 +99,26 @@ impl Seat {
         self.state.lock().attempt_began = runtime::now();
     }
 
+    /// For an attempt that has begun elsewhere.
+    pub fn backdate_attempt(&self, began: MonoTime) {
+        self.state.lock().attempt_began = began;
+    }
+
+    pub fn has_turn(&self) -> bool {
+        self.state.lock().turn.as_ref().is_some_and(|turn| !turn.end.is_closed())
+    }
+
+    /// Returns true if a new seat would do as well.
+    pub fn is_unused(&self) -> bool {
+        let state = self.state.lock();
+        state.turn.is_none() && state.first_read.is_none() && !state.is_retry
+    }
+
+    /// Returns the term of a turn that is requested now.
+    pub fn term(&self) -> Duration {
+        TERM_MAX.min(TERM_MIN + runtime::now().since(self.state.lock().attempt_began) * ATTEMPTS_PER_TERM)
+    }
+
     /// Precedes a read of keys, or a scan from a key, that takes the attempt's snapshot.
     pub async fn before_first_read(&self, keys: &[Bytes], left: Duration) {
         let predicted = {
@@ -196,15 +216,14 @@ impl Seat {
 
     /// Returns true if the run gets the turn after another run.
     async fn wait(&self, subject: &Bytes, left: Duration) -> bool {
-        let term = {
+        {
             let mut state = self.state.lock();
             state.turn.take_if(|turn| turn.subject != *subject || turn.end.is_closed());
             if state.turn.is_some() {
                 return false;
             }
-            TERM_MAX.min(TERM_MIN + runtime::now().since(state.attempt_began) * ATTEMPTS_PER_TERM)
-        };
-        let granted = runtime::timeout(left / 2, self.core.queue_for_turn(subject, term)).await;
+        }
+        let granted = runtime::timeout(left / 2, self.core.queue_for_turn(subject, self.term())).await;
         let mut state = self.state.lock();
         (state.turn, state.attempt_began) = (granted.ok().and_then(Result::ok), runtime::now());
         state.turn.as_ref().is_some_and(|turn| turn.has_waited)

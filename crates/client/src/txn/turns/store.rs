@@ -12,10 +12,10 @@ use proto::kvrpcpb::{self, LockInfo};
 use super::TERM_MAX;
 use crate::Error;
 use crate::call::Call;
+use crate::txn::Core;
 use crate::txn::key_error::KeyFailure;
 use crate::txn::resolve::Purpose;
 use crate::txn::txn_status::is_lock_expired;
-use crate::txn::{Core, TxnClient};
 
 const KEY_SUFFIX: &[u8] = b"\0ferrite-turn";
 /// The longest wait of one request. The lock's TTL must include it.
@@ -23,34 +23,16 @@ const WAIT_MAX: Duration = Duration::from_millis(500);
 /// A store with too many waiters responds at once.
 const WAIT_MIN: Duration = Duration::from_millis(50);
 
-/// The result of [`TxnClient::request_turn`].
-#[doc(hidden)]
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct TurnReply {
+pub(super) struct TurnReply {
     pub ticket: Ts,
     pub is_granted: bool,
     /// False only if the turn was free at the ticket's first request.
     pub has_waited: bool,
 }
 
-impl TxnClient {
-    /// For Ferrite's HTTP API: waits briefly for the turn of `subject`, which then lasts for `term`. If it is not granted, repeat
-    /// the request with the ticket to keep the place in the queue. A term of zero is a probe, which does not wait.
-    #[doc(hidden)]
-    pub async fn request_turn(&self, subject: Bytes, ticket: Option<Ts>, term: Duration) -> Result<TurnReply, Error> {
-        let subject = self.core.router.form.wire(subject);
-        self.core.request_turn(&mut self.call(), &subject, ticket, term).await
-    }
-
-    /// For Ferrite's HTTP API: passes the turn on, if `ticket` has it.
-    #[doc(hidden)]
-    pub async fn end_turn(&self, subject: Bytes, ticket: Ts) -> Result<(), Error> {
-        let subject = self.core.router.form.wire(subject);
-        self.core.end_turn(&mut self.call(), &subject, ticket).await
-    }
-}
-
 impl Core {
+    /// Waits briefly for the turn of `subject`, which then lasts for `term`. If it is not granted, repeat the request with the ticket to
+    /// keep the place in the queue. A term of zero is a probe, which does not wait.
     pub(super) async fn request_turn(
         &self,
         call: &mut Call,

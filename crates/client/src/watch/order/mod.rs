@@ -44,6 +44,8 @@ const STALLED_AFTER: Duration = Duration::from_secs(3);
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The maximum number of concurrent checks.
 const CHECKS_MAX: usize = 16;
+/// A watch with more spans waits for all regions of its streams, instead of naming its own.
+const NAMED_SPANS_MAX: usize = 16;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct WatchId(u64);
@@ -68,8 +70,12 @@ pub(super) enum Effect {
         span: SpanId,
         region: Arc<Region>,
     },
-    /// Ask the store to reach this resolved timestamp as soon as it can.
-    Resolve(StoreId, Ts),
+    /// Ask the store to reach this resolved timestamp as soon as it can, in these regions or else in all.
+    Resolve {
+        store: StoreId,
+        ts: Ts,
+        regions: Vec<u64>,
+    },
     /// Resolve the region's locks, look up its leader, and call [`Machine::on_checked`].
     Check(Arc<Region>),
     /// Run the job on the watch's temporary file, and call [`Machine::on_spilled`].
@@ -163,6 +169,8 @@ struct Feed {
     /// The last resolved timestamp that was reported for all registrations, and the number of such reports.
     resolved: Ts,
     reports: u64,
+    /// The highest timestamp of an [`Effect::Resolve`] that has named the region.
+    requested: Ts,
     /// The region has joined the idle set, and has not left it.
     has_joined: bool,
     /// When to check the region, unless its resolved timestamp advances first. `None` during a check.
@@ -176,11 +184,11 @@ impl Machine {
     }
 
     /// Starts a watch of the changes after `checkpoint` in a range that is not empty.
-    pub fn open(&mut self, now: MonoTime, range: KeyRange, checkpoint: Ts, options: WatchOptions, may_spill: bool) -> WatchId {
+    pub fn open(&mut self, now: MonoTime, range: KeyRange, checkpoint: Ts, options: WatchOptions) -> WatchId {
         let id = WatchId(self.next_id());
         let watch = WatchState {
             range: range.clone(),
-            sorter: Sorter::new(checkpoint, &options, may_spill),
+            sorter: Sorter::new(checkpoint, &options),
             breaks: Breaks::default(),
             options: Arc::new(options),
             spans: BTreeMap::new(),
@@ -273,6 +281,10 @@ impl Machine {
             }
             registration.initialized_at = Some(self.feeds[&feed_id(&registration.region)].reports);
             watch.initialized += 1;
+            // An earlier request may have missed this registration.
+            watch.requested = Ts(0);
+            let feed = self.feeds.get_mut(&feed_id(&registration.region));
+            feed.expect("a registration has a feed").requested = Ts(0);
             if watch.initialized == watch.spans.len() {
                 self.effects.push(Effect::Wake(watch_id));
             }
@@ -420,13 +432,8 @@ impl Machine {
             }
         }
         self.maybe_start_spill_job(id);
+        self.maybe_request_resolve(id);
         let watch = self.watches.get_mut(&id).expect("the watch is open");
-        // One request is outstanding at a time. The next one covers all changes that arrive meanwhile.
-        if let Some(ts) = watch.sorter.awaited().filter(|_| watch.requested <= watch.sorter.resolved()) {
-            watch.requested = ts;
-            self.effects
-                .extend(watch.stores.keys().map(|store| Effect::Resolve(*store, ts)));
-        }
         let has_batch = watch.has_batch();
         let awaits_batch = !has_batch && (!watch.sorter.is_empty() || !watch.breaks.is_empty() || watch.progress_at.is_none());
         if !watch.spans.is_empty() && (awaits_batch || watch.sorter.pass_end().is_some()) {
@@ -437,6 +444,31 @@ impl Machine {
         if has_batch {
             self.effects.push(Effect::Wake(id));
         }
+    }
+
+    /// One request is outstanding at a time. The next one covers all changes that arrive meanwhile.
+    fn maybe_request_resolve(&mut self, id: WatchId) {
+        let watch = self.watches.get_mut(&id).expect("the watch is open");
+        let Some(ts) = watch.sorter.awaited().filter(|_| watch.requested <= watch.sorter.resolved()) else {
+            return;
+        };
+        watch.requested = ts;
+        let mut named: BTreeMap<StoreId, Vec<u64>> = BTreeMap::new();
+        if watch.spans.len() > NAMED_SPANS_MAX {
+            named.extend(watch.stores.keys().map(|store| (*store, Vec::new())));
+        } else {
+            for region in watch.spans.values().filter_map(|span| self.spans[span].region()) {
+                let feed = self.feeds.get_mut(&feed_id(region)).expect("a registration has a feed");
+                if feed.requested < ts {
+                    feed.requested = ts;
+                    named.entry(region.store()).or_default().push(region.meta.id);
+                }
+            }
+        }
+        let requests = named
+            .into_iter()
+            .map(|(store, regions)| Effect::Resolve { store, ts, regions });
+        self.effects.extend(requests);
     }
 
     /// Refreshes the span with the lowest known resolved timestamp until that one is current, and passes the frontier to the

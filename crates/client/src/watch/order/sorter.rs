@@ -13,6 +13,7 @@
 mod spill;
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use base::Ts;
 use bytes::Bytes;
@@ -20,10 +21,12 @@ use bytes::Bytes;
 use spill::Spill;
 pub(in crate::watch) use spill::{Chunk, ChunkId, SpillJob, Spilled};
 
-use crate::watch::{BATCH_BYTES, Change, ChangeKind, WatchOptions};
+use crate::watch::{BATCH_BYTES, Change, ChangeKind, WatchMemory, WatchOptions};
 
 /// The shortest window of a pass: one millisecond.
 const WINDOW_MIN: u64 = 1 << Ts::LOGICAL_BITS;
+/// The buffer of a watch that has taken nothing from its budget.
+const UNCOUNTED_BYTES: usize = 4 << 10;
 
 /// The place of a change in the order of delivery.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -74,7 +77,10 @@ pub(super) struct TooLarge(pub Ts);
 pub(super) struct Sorter {
     changes: BTreeMap<Position, Change>,
     bytes: usize,
+    /// With `memory`, it grows up to `bytes_limit` while there are changes.
     bytes_max: usize,
+    bytes_limit: usize,
+    memory: Option<Arc<dyn WatchMemory>>,
     /// True if the ceiling may divide a transaction.
     may_split: bool,
     floor: Position,
@@ -90,18 +96,20 @@ pub(super) struct Sorter {
 
 impl Sorter {
     /// Creates a sorter for the changes after `checkpoint`.
-    pub fn new(checkpoint: Ts, options: &WatchOptions, may_spill: bool) -> Sorter {
+    pub fn new(checkpoint: Ts, options: &WatchOptions) -> Sorter {
         Sorter {
             changes: BTreeMap::new(),
             bytes: 0,
-            bytes_max: options.buffer_bytes_max,
+            bytes_max: options.memory.as_ref().map_or(options.buffer_bytes_max, |_| UNCOUNTED_BYTES),
+            bytes_limit: options.buffer_bytes_max,
+            memory: options.memory.clone(),
             may_split: options.split_transactions,
             floor: Position::after(checkpoint),
             ceiling: None,
             resolved: checkpoint,
             pass_start: checkpoint,
             is_catching_up: false,
-            spill: Spill::new(may_spill),
+            spill: Spill::new(options.spill),
         }
     }
 
@@ -210,6 +218,12 @@ impl Sorter {
         }
         self.bytes -= bytes;
         self.floor = end;
+        if self.is_empty()
+            && let Some(memory) = self.memory.as_ref().filter(|_| self.bytes_max > UNCOUNTED_BYTES)
+            && memory.resize(0)
+        {
+            self.bytes_max = UNCOUNTED_BYTES;
+        }
         (taken, self.floor.checkpoint())
     }
 
@@ -261,6 +275,13 @@ impl Sorter {
 
     /// Spills or drops the newest changes until the rest fits.
     fn shrink(&mut self) -> Result<(), TooLarge> {
+        while self.bytes > self.bytes_max
+            && let Some(memory) = self.memory.as_ref().filter(|_| self.bytes_max < self.bytes_limit)
+            && let larger = self.bytes_limit.min(4 * self.bytes_max)
+            && memory.resize(larger)
+        {
+            self.bytes_max = larger;
+        }
         self.maybe_spill();
         while self.bytes > self.bytes_max {
             let (last, _) = self.changes.last_key_value().expect("the buffer is over its limit");

@@ -69,6 +69,7 @@ impl Machine {
             spans: BTreeSet::new(),
             resolved: Ts(0),
             reports: 0,
+            requested: Ts(0),
             has_joined: false,
             check_at: Some(now + STALLED_AFTER),
         });

@@ -88,7 +88,7 @@ struct Script {
 impl Script {
     fn new(options: WatchOptions) -> Script {
         let (mut machine, now) = (Machine::default(), MonoTime(0));
-        let watch = machine.open(now, ("a".."z").into(), START, options, false);
+        let watch = machine.open(now, ("a".."z").into(), START, WatchOptions { spill: false, ..options });
         Script { machine, watch, now }
     }
 
@@ -402,7 +402,7 @@ fn buffered_changes_request_one_resolved_timestamp_at_a_time() {
     script.commit(span, &[&put("a", 40)]);
     script.resolve(&[1], 25);
     let requests = script.machine.take_effects().into_iter().filter_map(|effect| match effect {
-        Effect::Resolve(STORE, ts) => Some(ts.0),
+        Effect::Resolve { store: STORE, ts, .. } => Some(ts.0),
         _ => None,
     });
     assert_eq!(Vec::from_iter(requests), [20, 40]);

@@ -2,6 +2,7 @@
 
 use std::ops::RangeInclusive;
 
+use proto::cdcpb::Follower;
 use proto::ferrite_read::{ProgressRequest, ProgressResponse, ReplicaProgress, WakeCursor, WokenRegions};
 use proto::metapb::Peer;
 
@@ -10,6 +11,8 @@ use crate::InFlight;
 
 struct Cluster {
     fixture: Fixture,
+    /// A standby's rounds wait for the clock, so a test sees each step. Those of a watch start at once.
+    follower: Follower,
     regions: BTreeMap<u64, Arc<Region>>,
     /// The wake log of each store.
     wakes: [Vec<u64>; 6],
@@ -51,6 +54,7 @@ impl Cluster {
     fn with(regions: u64, dialect: Dialect, accepts_idle_set: bool) -> Cluster {
         let mut cluster = Cluster {
             fixture: Fixture::new(dialect),
+            follower: Follower::Standby,
             regions: BTreeMap::new(),
             wakes: Default::default(),
             awake: BTreeSet::new(),
@@ -95,6 +99,7 @@ impl Cluster {
             stream: STREAM,
             registration: Registration {
                 region: RegionId(region),
+                follower: self.follower,
                 ..from(request_id, 5)
             },
             leadership: Ok(self.leadership(region)),
@@ -131,7 +136,11 @@ impl Cluster {
         (self.in_flight.now, self.cost) = (Ts(now), Cost::default());
         self.fixture.now = self.fixture.now + RESOLVE_INTERVAL_MIN;
         let (stream, ts) = (STREAM, Ts(now));
-        self.fixture.step(Event::Awaits { stream, ts });
+        self.fixture.step(Event::Awaits {
+            stream,
+            ts,
+            regions: Vec::new(),
+        });
     }
 
     fn finish_round(&mut self) -> Vec<u64> {
@@ -245,6 +254,33 @@ fn a_round_costs_the_same_with_ten_times_the_idle_regions() {
         [(0, 3), (1, 3), (1, 6), (0, 3), (0, 2)]
     );
     assert_eq!(costs(500), few);
+}
+
+#[test]
+fn a_commit_is_resolved_for_a_watch_while_the_clock_stands_still() {
+    for (follower, resolved) in [(Follower::None, [31, 41, 51]), (Follower::Standby, [20; 3])] {
+        let mut cluster = Cluster::new(2);
+        cluster.follower = follower;
+        cluster.subscribe(2, 2);
+        cluster.round(20);
+        cluster.wake(1, 1..=3);
+        let after_commit = |ts| {
+            cluster.in_flight.now = Ts(ts + 1);
+            cluster.fixture.apply(commit("0001", Some("v"), ts));
+            cluster.finish_round()[0]
+        };
+        assert_eq!([30, 40, 50].map(after_commit), resolved);
+    }
+}
+
+#[test]
+fn a_watch_catches_up_with_a_woken_region_in_the_same_round() {
+    let mut cluster = Cluster::new(2);
+    cluster.follower = Follower::None;
+    cluster.subscribe(2, 2);
+    cluster.start_round(20);
+    cluster.fixture.apply(lock("0001", Ts(15)));
+    assert_eq!(cluster.finish_round(), [14, 20]);
 }
 
 #[test]

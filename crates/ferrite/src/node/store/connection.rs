@@ -17,8 +17,8 @@ use crate::failure::Failure;
 pub enum PdLocation {
     /// In this process.
     Local(pd::Handle),
-    /// At one of these addresses.
-    Remote(Vec<String>),
+    /// At one of these addresses. A member in this process issues the timestamps while it leads.
+    Remote(Vec<String>, Option<pd::Handle>),
 }
 
 pub struct PdConnection {
@@ -38,8 +38,8 @@ impl PdConnection {
         let splitter: Arc<OnceLock<Splitter>> = Arc::default();
         let pd_events = on_pd_event(started.clone(), splitter.clone());
         let client = Arc::new(match pd {
-            PdLocation::Local(handle) => StorePd::local(handle, pd_events),
-            PdLocation::Remote(endpoints) => connect(&endpoints, pd_events, store, dialer).await?,
+            PdLocation::Local(handle) => StorePd::local(handle.clone(), pd_events).with_own_member(Some(handle)),
+            PdLocation::Remote(endpoints, member) => connect(&endpoints, pd_events, store, dialer).await?.with_own_member(member),
         });
         client.set_ignores_deadlines(true);
         let link: Arc<dyn PdLink> = client.clone();

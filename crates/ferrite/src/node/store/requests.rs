@@ -74,6 +74,7 @@ impl Requests {
             scans: scans.clone(),
             throttle: throttle.clone(),
         }));
+        txn.prefer_local_timestamps(base.clock.local_timestamps());
         txn.follow_level(base.level.shared());
         base.clock.attach_expiry_clock(txn.expiry_clock().clone());
         Requests {

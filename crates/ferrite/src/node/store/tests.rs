@@ -26,7 +26,7 @@ async fn start(dir: &Path, pd: &Listener, api: ApiVersion) -> StoreNode {
     let status = Status::new(&config, &security, [STORE]);
     let port = listen::bind(([127, 0, 0, 1], 0).into(), "--addr").unwrap();
     let prepared = PreparedStore::new(&config, dir, port, &status.encryption).await.unwrap();
-    let at = PdLocation::Remote(vec![pd.address.to_string()]);
+    let at = PdLocation::Remote(vec![pd.address.to_string()], None);
     let started = tokio::time::timeout(PATIENCE, StoreNode::start(&config, &security, prepared, at, &status)).await;
     started.expect("the store waits for nothing that PD lacks").unwrap()
 }

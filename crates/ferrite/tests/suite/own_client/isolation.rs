@@ -36,7 +36,7 @@ async fn a_commit_fails_if_what_it_depends_on_has_changed() {
     check_restore(&cluster, client).await;
 }
 
-/// The store adds one request to PD and one round of Raft, which the tests of its scheduler count. That makes five.
+/// The store takes both timestamps.
 async fn check_round_trips(client: &TxnClient) {
     let client = client.with_isolation(Isolation::Serializable);
     let requests = || {
@@ -58,7 +58,7 @@ async fn check_round_trips(client: &TxnClient) {
         .map(|(command, count)| (command, count - before.get(command).unwrap_or(&0)));
     assert_eq!(
         Vec::from_iter(added.filter(|(_, count)| *count > 0)),
-        [("kv_get", 1), ("kv_prewrite", 1), ("tso", 1)]
+        [("kv_get", 1), ("kv_prewrite", 1)]
     );
 }
 

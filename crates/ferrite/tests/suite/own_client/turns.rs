@@ -2,10 +2,11 @@
 
 use std::time::Duration;
 
+use base::MonoTime;
 use base::apply::decode_counter;
 use client::{
     Applied, ClientOptions, Error, Isolation, KeyRange, LeaseOptions, Mutation, RunOptions, RunStep, ScanOptions, Transaction,
-    TxnClient,
+    TxnClient, TxnOptions,
 };
 use futures::TryStreamExt;
 use futures::future::join_all;
@@ -32,13 +33,20 @@ async fn competing_runs_starve_neither_each_other_nor_a_lease() {
     check_counter_behind_a_log(&clients).await;
     check_independent_reverse_scans(&clients[0], &clients[1]).await;
     check_winner(&clients[0], &clients[1]).await;
-    check_dead_holder(&clients[0]).await;
+    check_stalled_holder(&clients[0], &clients[1]).await;
     check_reader_of_lease(&clients[0].with_isolation(Isolation::Serializable)).await;
 }
 
 async fn must_apply(client: &TxnClient, mutation: Mutation) {
     let applied = client.try_apply(vec![], vec![mutation]).await.unwrap();
     assert!(matches!(applied, Applied::Committed { .. }), "{applied:?}");
+}
+
+/// Holds the lock that is the turn of `subject`.
+async fn take_turn(client: &TxnClient, subject: &str) -> Transaction {
+    let mut holder = client.begin(TxnOptions::pessimistic());
+    holder.lock_keys([format!("{subject}\0ferrite-turn")]).await.unwrap();
+    holder
 }
 
 /// Increments the number in a key or at the head of a prefix, and returns the old one.
@@ -109,7 +117,7 @@ async fn check_counter_behind_a_log(clients: &[TxnClient]) {
 /// Reverse scans that only share the start of their range do not compete, so the turn of that start delays none of them.
 async fn check_independent_reverse_scans(client: &TxnClient, holder: &TxnClient) {
     must_apply(client, Mutation::put("room/000000", "")).await;
-    let turn = holder.request_turn("room/".into(), None, HOUR).await.unwrap();
+    let turn = take_turn(holder, "room/").await;
     let options = ScanOptions {
         limit: 1,
         reverse: true,
@@ -127,30 +135,50 @@ async fn check_independent_reverse_scans(client: &TxnClient, holder: &TxnClient)
         run.await.unwrap();
         assert_eq!(attempts, 1);
     }
-    holder.end_turn("room/".into(), turn.ticket).await.unwrap();
+    turn.rollback().await.unwrap();
 }
 
 /// A client without conflicts yields to the holder of a turn after a few commits, however fast the machine is.
 async fn check_winner(winner: &TxnClient, holder: &TxnClient) {
     must_apply(winner, Mutation::put("won", "0")).await;
-    let turn = holder.request_turn("won".into(), None, HOUR).await.unwrap();
-    assert!(turn.is_granted);
+    let turn = take_turn(holder, "won").await;
     let run = async || winner.run(async |txn| advance(txn, "won").await).await.unwrap();
     while let Ok(commits) = tokio::time::timeout(Duration::from_secs(1), run()).await {
         assert!(commits < COMMITS / 3, "the winner ignores the turn");
     }
-    holder.end_turn("won".into(), turn.ticket).await.unwrap();
+    turn.rollback().await.unwrap();
 }
 
 /// A turn blocks no write, and passes on after its term.
-async fn check_dead_holder(client: &TxnClient) {
-    let request = |ticket| client.request_turn("dead".into(), ticket, Duration::from_millis(100));
-    assert!(request(None).await.unwrap().is_granted);
-    must_apply(client, Mutation::put("dead", "")).await;
-    let next = request(None).await.unwrap();
-    assert!(next.has_waited && !next.is_granted, "{next:?}");
-    let granted = async { while !request(Some(next.ticket)).await.unwrap().is_granted {} };
-    tokio::time::timeout(TIMEOUT, granted).await.unwrap();
+async fn check_stalled_holder(first: &TxnClient, second: &TxnClient) {
+    let has_stalled = tokio::sync::Notify::new();
+    // The first attempt loses, so the second has the turn.
+    let run = async |client: &TxnClient, stalls: bool| {
+        let mut attempts = 0;
+        let run = client.run(async |txn| {
+            advance(txn, "stalled").await?;
+            attempts += 1;
+            if attempts == 1 {
+                must_apply(client, Mutation::put("stalled", "0")).await;
+            } else if stalls {
+                has_stalled.notify_one();
+                std::future::pending::<()>().await;
+            }
+            Ok::<_, Error>(())
+        });
+        run.await.unwrap();
+    };
+    must_apply(first, Mutation::put("stalled", "0")).await;
+    let follow = async {
+        has_stalled.notified().await;
+        let began = MonoTime::now();
+        run(second, false).await;
+        MonoTime::now().since(began)
+    };
+    tokio::select! {
+        () = run(first, true) => unreachable!(),
+        waited = follow => assert!(waited > Duration::from_millis(500) && waited < TIMEOUT / 2, "{waited:?}"),
+    }
 }
 
 /// New holders conflict with the reader until it locks in advance. A renewal then neither waits nor conflicts.

@@ -55,12 +55,18 @@ async fn backlog_and_large_transaction_pass_through_a_small_buffer() {
 
     let follower = connect(&cluster, Api::V1).await;
     follower.watch_as(proto::cdcpb::Follower::Backup);
-    let spilling = connect(&cluster, Api::V1).await;
-    spilling.spill_watches_to_disk();
-    for (client, scans_once) in [(&follower, true), (&spilling, true), (&client, false)] {
+    let without_file = WatchOptions {
+        spill: false,
+        ..options(true)
+    };
+    for (client, options, scans_once) in [
+        (&follower, options(true), true),
+        (&client, options(true), true),
+        (&client, without_file, false),
+    ] {
         let scanned = || cluster.nodes[0].metric("ferrite_feed_scanned_records_total");
         let before = scanned();
-        let mut watch = client.watch(.., options(true)).await.expect("watch");
+        let mut watch = client.watch(.., options).await.expect("watch");
         let keys = Vec::from_iter(read(&mut watch, 140).await.into_iter().map(|change| change.key));
         assert_eq!(keys, Vec::from_iter((0..100).rev().chain(0..40).map(key)));
         let records = scanned() - before;

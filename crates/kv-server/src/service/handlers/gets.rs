@@ -28,6 +28,8 @@ use crate::service::tidb_flashback::SchemaRead;
 pub struct GetGroup<'a> {
     api: ApiVersion,
     gets: SharedGets<'a>,
+    /// The timestamp of the first get, if the store has taken one for each.
+    first_ts: Option<Ts>,
     region: RegionId,
     arrived: MonoTime,
     /// When the previous get ended, if the group answered it and read the clock.
@@ -54,7 +56,7 @@ pub fn may_share_snapshot(first: &Command, next: &Command) -> bool {
 
 impl Handlers {
     /// Takes one snapshot for `gets`, which must satisfy [`may_share_snapshot`]. Returns `None` if all of them must run alone.
-    pub fn share_snapshot<'c>(&self, gets: impl Iterator<Item = &'c Command>, arrival: Arrival) -> Option<GetGroup<'_>> {
+    pub fn share_snapshot<'c>(&self, gets: impl ExactSizeIterator<Item = &'c Command>, arrival: Arrival) -> Option<GetGroup<'_>> {
         let mut gets = gets.peekable();
         let first = *gets.peek()?;
         let envelope = Envelope::of(first.shared_context.as_deref());
@@ -62,15 +64,21 @@ impl Handlers {
         if !is_target || !self.admission.has_capacity(envelope.ctx.priority) {
             return None;
         }
+        let mut first_ts = None;
+        if envelope.takes_ts {
+            first_ts = Some(self.txn.try_take_timestamps(gets.len() as u32)?);
+        }
+        let gets = gets.enumerate().map(|(index, get)| txn_get(get, nth(first_ts, index)));
         let call = envelope.into_call(arrival, self.txn.expiry_clock().time_at(arrival.now));
         let (gets, key) = match &first.request {
             Some(Request::RawGet(get)) => (SharedGets::Raw(self.raw.share_snapshot(&call)?), &get.key),
-            Some(Request::Get(get)) => (SharedGets::Txn(self.txn.share_snapshot(&call, gets.map(txn_get))?), &get.key),
+            Some(Request::Get(get)) => (SharedGets::Txn(self.txn.share_snapshot(&call, gets)?), &get.key),
             _ => return None,
         };
         Some(GetGroup {
             api: self.api,
             gets,
+            first_ts,
             region: call.ctx.region,
             arrived: arrival.now,
             clock: None,
@@ -97,7 +105,7 @@ impl GetGroup<'_> {
                 let started = previous_end.unwrap_or_else(runtime::now);
                 let (found, read) = gets.get(index)?;
                 let timeline = Timeline::ending_now(self.arrived, started);
-                let mut response = reads::get_response(found, get.need_commit_ts);
+                let mut response = reads::get_response(found, get.need_commit_ts, nth(self.first_ts, index).map_or(0, |ts| ts.0));
                 response.set_details(timeline, &Trace::without_waits(b"", read));
                 self.clock = Some(timeline.ended);
                 self.trace.work.read += read;
@@ -123,9 +131,15 @@ impl Drop for GetGroup<'_> {
     }
 }
 
-fn txn_get(command: &Command) -> (&[u8], ReadOptions) {
+fn nth(first: Option<Ts>, index: usize) -> Option<Ts> {
+    first.map(|first| Ts(first.0 + index as u64))
+}
+
+fn txn_get(command: &Command, taken: Option<Ts>) -> (&[u8], ReadOptions) {
     let Some(Request::Get(get)) = &command.request else {
         unreachable!("a group has gets of one kind")
     };
-    (&get.key[..], reads::get_options(get, command.shared_context.as_deref()))
+    let mut options = reads::get_options(get, command.shared_context.as_deref());
+    options.ts = taken.unwrap_or(options.ts);
+    (&get.key[..], options)
 }

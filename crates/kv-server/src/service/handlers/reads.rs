@@ -13,7 +13,7 @@ use txn::mvcc::{Found, ReadOptions};
 
 use super::{Confined, Handler, Handlers};
 use crate::service::Arrival;
-use crate::service::guard::Use::{Read, Resolve};
+use crate::service::guard::Use::{Change, Read, Resolve};
 use crate::service::guard::{Check, Verdict, may_read};
 use crate::service::tidb_flashback::SchemaRead;
 
@@ -23,7 +23,7 @@ impl Handler for GetRequest {
     }
 
     async fn handle(self, handlers: &Handlers, arrival: Arrival) -> Result<GetResponse, Status> {
-        let options = get_options(&self, self.context.as_deref());
+        let (mut options, takes_ts) = (get_options(&self, self.context.as_deref()), takes_ts(self.context.as_deref()));
         let schema_read = SchemaRead::of(handlers.api, &self.key, options.ts);
         let GetRequest {
             context,
@@ -32,7 +32,10 @@ impl Handler for GetRequest {
             need_commit_ts,
         } = self;
         let work = |call| async move {
-            let response = get_response(handlers.txn.get(&call, key, options).await?, need_commit_ts);
+            let Some(read_ts) = handlers.txn.begin_read(&call, takes_ts, &mut options).await else {
+                return Ok(GetResponse::default());
+            };
+            let response = get_response(handlers.txn.get(&call, key, options).await?, need_commit_ts, read_ts);
             if let Some(read) = schema_read {
                 // Boxed, so that this rare path does not enlarge every request.
                 Box::pin(handlers.check_schema_read(&call, read)).await?;
@@ -59,10 +62,15 @@ impl Handler for BatchGetRequest {
         if need_commit_ts {
             options.require_commit_ts();
         }
+        let takes_ts = takes_ts(context.as_deref());
         let work = |call| async move {
+            let Some(ferrite_read_ts) = handlers.txn.begin_read(&call, takes_ts, &mut options).await else {
+                return Ok(BatchGetResponse::default());
+            };
             let pairs = handlers.txn.batch_get(&call, keys, options, need_commit_ts).await?;
             Ok::<_, Error>(BatchGetResponse {
                 pairs,
+                ferrite_read_ts,
                 ..Default::default()
             })
         };
@@ -84,6 +92,19 @@ impl Handler for BufferBatchGetRequest {
             })
         };
         handlers.run_on_leader(context, arrival, work).await
+    }
+}
+
+impl Handler for WaitLeaseRequest {
+    /// A waiter delays the others, so it must be able to acquire the lease.
+    fn check(&self, check: &mut Check<'_>) -> Verdict {
+        check.key(Change, &self.key)
+    }
+
+    async fn handle(mut self, handlers: &Handlers, arrival: Arrival) -> Result<WaitLeaseResponse, Status> {
+        let context = self.context.take();
+        let work = |call| async move { handlers.txn.wait_lease(&call, self).await };
+        handlers.run_wait(context, arrival, work).await
     }
 }
 
@@ -216,8 +237,15 @@ pub(super) fn get_options(get: &GetRequest, context: Option<&Context>) -> ReadOp
     options
 }
 
-pub(super) fn get_response(found: Option<Found>, need_commit_ts: bool) -> GetResponse {
-    let mut response = GetResponse::default();
+pub(super) fn takes_ts(context: Option<&Context>) -> bool {
+    context.is_some_and(|context| context.ferrite_takes_ts)
+}
+
+pub(super) fn get_response(found: Option<Found>, need_commit_ts: bool, ferrite_read_ts: u64) -> GetResponse {
+    let mut response = GetResponse {
+        ferrite_read_ts,
+        ..GetResponse::default()
+    };
     match found {
         Some(found) => {
             response.value = found.value;

@@ -114,7 +114,14 @@ impl Handler for Encoded<ScanRequest> {
             sample_step: sample_step as usize,
             changed_since: Ts(ferrite_changed_since),
         };
-        let work = |call| async move { handlers.txn.scan(&call, scan, options).await };
+        let takes_ts = super::reads::takes_ts(context.as_deref());
+        let work = |call| async move {
+            let Some(read_ts) = handlers.txn.begin_read(&call, takes_ts, &mut options).await else {
+                return Ok(Default::default());
+            };
+            handlers.txn.scan(&call, scan, options).await.map(|pairs| (pairs, read_ts))
+        };
+        let fill = |found: &mut WithPairs<ScanResponse>, read| (found.pairs, found.response.ferrite_read_ts) = read;
         handlers.run(context, arrival, work, fill).await
     }
 }

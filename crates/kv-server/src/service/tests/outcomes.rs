@@ -139,7 +139,7 @@ async fn lock_request_with_an_unknown_outcome_frees_its_place_in_the_stream() {
     let commands = futures::stream::iter([Ok(encoded(message(vec![(1, lock)])))]);
     let mut stream = BatchCommands::new(service.handlers.clone(), commands);
     stream.next().await.expect("a message").expect("the stream continues");
-    assert_eq!(stream.waiting_locks, 0);
+    assert_eq!(stream.waiting, [0; 3]);
 }
 
 #[test]

@@ -610,7 +610,7 @@ fn answer(outcome: Result<Output>) -> Answer {
             SecondaryStatus::RolledBack => Answer::RolledBack,
         },
         Ok(Output::Done | Output::PessimisticLocked(_) | Output::HeartBeat { .. } | Output::GcProgress { .. }) => Answer::Done,
-        Ok(Output::Applied(_)) => unreachable!("the model sends no atomic batch"),
+        Ok(Output::Applied { .. }) => unreachable!("the model sends no atomic batch"),
         Err(Error::Locked(_)) => Answer::Locked,
         Err(Error::Committed { commit_ts, .. }) => Answer::Committed(commit_ts.0),
         Err(

@@ -32,6 +32,8 @@ pub(super) fn batch(start_ts: u64, checks: &[(&str, Condition)], updates: &[Upda
         updates: updates.to_vec(),
         txn_source: 0,
         commit_ts_range: Ts(0)..=Ts::MAX,
+        is_spare: false,
+        spare_count: 0,
     };
     Command::Apply(Apply::new(batch).expect("the batch is valid"))
 }
@@ -52,7 +54,7 @@ pub(super) fn failed(index: usize, error: Option<CounterError>, current: Option<
 
 pub(super) fn verdict(result: Option<Result<Output>>) -> Verdict {
     match result.expect("the batch has a response") {
-        Ok(Output::Applied(verdict)) => verdict,
+        Ok(Output::Applied { verdict, .. }) => verdict,
         other => panic!("expected a verdict, got {other:?}"),
     }
 }
@@ -240,6 +242,8 @@ fn a_batch_that_misses_its_timestamps_is_rolled_back_permanently() {
         updates: vec![add("n", 1)],
         txn_source: 0,
         commit_ts_range: Ts(20)..=Ts(30),
+        is_spare: false,
+        spare_count: 0,
     };
     let command = Command::Apply(Apply::new(bounded).expect("the batch is valid"));
     for (commit_ts, expected) in [

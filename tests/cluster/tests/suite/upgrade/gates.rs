@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use client::{Applied, Mutation, TxnOptions};
+use client::{Applied, LeaseOptions, Mutation, TxnOptions};
 use prost::Message;
 use proto::ferrite_raft;
 
@@ -62,6 +62,10 @@ async fn use_features(cluster: &Cluster) {
         transaction.put_with_ttl(key, "1", hour).await.unwrap();
     }
     transaction.commit().await.unwrap();
+    let holder = txn.lock("lock", LeaseOptions::new(hour)).await.unwrap();
+    let (next, released) = tokio::join!(txn.lock("lock", LeaseOptions::new(hour)), holder.release());
+    assert!(released.unwrap() && next.unwrap().release().await.unwrap());
+    assert!(txn.get_entry("login").await.unwrap().is_some());
     txn.settled().await;
 
     let backups = tempfile::tempdir().unwrap();

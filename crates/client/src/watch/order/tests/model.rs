@@ -168,7 +168,15 @@ impl Model {
         options.progress_interval = Duration::ZERO;
         let may_split = options.split_transactions;
         self.consumers.push(Consumer {
-            id: self.machine.open(self.now, range.clone(), START, options, may_spill),
+            id: self.machine.open(
+                self.now,
+                range.clone(),
+                START,
+                WatchOptions {
+                    spill: may_spill,
+                    ..options
+                },
+            ),
             range,
             may_split,
             delivered: Vec::new(),
@@ -387,7 +395,7 @@ impl Model {
                 Effect::Register(request) => self.register(request),
                 Effect::Spill(watch, job) => self.disk.jobs.push_back((watch, job)),
                 Effect::Deregister { span, .. } => drop(self.served.remove(&span)),
-                Effect::Resolve(..) | Effect::Check(_) | Effect::Wake(_) => {}
+                Effect::Resolve { .. } | Effect::Check(_) | Effect::Wake(_) => {}
             }
         }
     }

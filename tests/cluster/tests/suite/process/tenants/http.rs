@@ -62,8 +62,9 @@ fn grants_of_prefixes_apply_at_another_store() {
             "commit",
             json!({"ts": ts, "reads": [{"key": "a/1"}], "mutations": [own, {"op": "delete", "key": "b/1"}]}),
         ),
-        ("turn", json!({"key": "b/1"})),
-        ("end-turn", json!({"key": "b/1", "ticket": ts})),
+        ("get", json!({"key": "b/1", "run": 1})),
+        ("scan-all", json!({"prefix": "b/"})),
+        ("await-lock", json!({"key": "b/1", "wait_ms": 0})),
         ("watch", json!({"prefix": "b/"})),
     ] {
         a.must_fail(operation, body, "denied");

@@ -172,6 +172,7 @@ fn transactional(caller: &Owner, owner: &Owner, context: &Context) -> Vec<Probe>
         Denied "KvApply" ApplyRequest {
             context, mutations: vec![message!(ApplyMutation { key: own.clone() })], checks: vec![message!(ApplyCheck { key })],
         };
+        Denied "KvWaitLease" WaitLeaseRequest { context, key };
         Denied "KvFlush" FlushRequest { context, mutations: theirs.clone(), primary_key: own.clone(), start_ts: ts };
         Denied "KvFlush" FlushRequest { context, mutations: mine.clone(), primary_key: key.clone(), start_ts: ts };
         Denied "KvPessimisticLock" PessimisticLockRequest { context, mutations: theirs, primary_lock: own.clone(), wait_timeout: -1 };

@@ -1,38 +1,44 @@
-//! [`CommitTimestampQueue`]: gets the commit timestamps of atomic batches from PD, with one request in flight per store.
+//! [`TimestampQueue`]: gets the timestamps of batches, one-step commits and first reads from PD, with one request in flight per store.
 //!
-//! A caller never shares a request that was already sent, because its timestamps must be issued after it has published its locks.
+//! A caller never shares a request that was already sent. A write's timestamps must be issued after it has published its locks, and a
+//! read's after it has arrived. If PD's leader is in this process, there is no request.
 
 use std::collections::VecDeque;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use base::runtime::{self, Spawner};
 use base::{MonoTime, Ts};
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
+use tokio::sync::oneshot;
 
 /// The in-memory locks of a batch block readers while it waits, so it gives up sooner than other requests to PD.
 const TIMEOUT: Duration = Duration::from_secs(2);
 /// A PD with slow disks needs longer. So a request may also take three times as long as the previous one, up to this.
 const SLOW_TIMEOUT: Duration = Duration::from_secs(10);
-/// The callers that share a request. With their largest counts, it stays within the 2^18 timestamps that PD issues at once.
-const CALLERS_MAX: usize = 255;
+/// A request takes no further caller beyond this count. With the largest one, it stays within the 2^18 that PD issues at once.
+const COUNT_MAX: u32 = 1 << 17;
 
 /// Returns the last of the given number of consecutive timestamps, which the TSO issued after the call. Returns `None` if it does
 /// not respond by the given deadline.
 pub type TimestampRanges = Arc<dyn Fn(u32, MonoTime) -> BoxFuture<'static, Option<Ts>> + Send + Sync>;
 
+/// Like [`TimestampRanges`], but returns `None` instead of waiting.
+pub type LocalTimestamps = Arc<dyn Fn(u32) -> Option<Ts> + Send + Sync>;
+
 /// Gets the first timestamp of a caller's range.
 type Reply = Box<dyn FnOnce(Option<Ts>) + Send>;
 
-pub(super) struct CommitTimestampQueue {
+pub(super) struct TimestampQueue {
     ranges: TimestampRanges,
+    pub local: OnceLock<LocalTimestamps>,
     state: Mutex<State>,
 }
 
 #[derive(Default)]
 struct State {
-    /// The scheduler's limit on running commands bounds them.
+    /// The limits on requests and on running commands bound them.
     waiting: VecDeque<(u32, Reply)>,
     /// A task is sending the requests.
     is_serving: bool,
@@ -40,13 +46,30 @@ struct State {
     last_wait: Duration,
 }
 
-impl CommitTimestampQueue {
-    pub fn new(ranges: TimestampRanges) -> Arc<CommitTimestampQueue> {
-        let state = Mutex::default();
-        Arc::new(CommitTimestampQueue { ranges, state })
+impl TimestampQueue {
+    pub fn new(ranges: TimestampRanges) -> Arc<TimestampQueue> {
+        let (local, state) = (OnceLock::new(), Mutex::default());
+        Arc::new(TimestampQueue { ranges, local, state })
     }
 
-    /// Requests up to 1,024 timestamps. It may be called on any thread, and `reply` runs on a task of `spawner`.
+    /// Returns the first of `count` timestamps, if that needs no request.
+    pub fn try_take(&self, count: u32) -> Option<Ts> {
+        // As in `serve`, the first one stays unused.
+        let last = self.local.get()?(count + 1)?;
+        Some(Ts(last.0 + 1 - u64::from(count)))
+    }
+
+    /// Returns one timestamp, or `None` if PD does not respond in time.
+    pub async fn take(self: &Arc<Self>, deadline: MonoTime) -> Option<Ts> {
+        if let Some(ts) = self.try_take(1) {
+            return Some(ts);
+        }
+        let (sender, receiver) = oneshot::channel();
+        self.request(&Spawner::current(), 1, Box::new(move |ts| _ = sender.send(ts)));
+        Box::pin(runtime::timeout_at(deadline, receiver)).await?.ok()?
+    }
+
+    /// Requests the timestamps of one group. It may be called on any thread, and `reply` runs on a task of `spawner`.
     pub fn request(self: &Arc<Self>, spawner: &Spawner, count: u32, reply: Reply) {
         let mut state = self.state.lock();
         state.waiting.push_back((count, reply));
@@ -78,7 +101,13 @@ impl CommitTimestampQueue {
 
     fn next_callers(&self, last_wait: Duration) -> Option<Vec<(u32, Reply)>> {
         let mut state = self.state.lock();
-        let callers = state.waiting.len().min(CALLERS_MAX);
+        let mut total = 0;
+        let fits = |(count, _): &&(u32, Reply)| {
+            let before = total;
+            total += count;
+            before < COUNT_MAX
+        };
+        let callers = state.waiting.iter().take_while(fits).count();
         (state.is_serving, state.last_wait) = (callers > 0, last_wait);
         (callers > 0).then(|| state.waiting.drain(..callers).collect())
     }
@@ -94,7 +123,7 @@ mod tests {
     #[tokio::test]
     async fn callers_share_the_next_request_but_never_one_in_flight() {
         let (sender, mut requests) = mpsc::unbounded_channel();
-        let queue = CommitTimestampQueue::new(Arc::new(move |count, _| {
+        let queue = TimestampQueue::new(Arc::new(move |count, _| {
             let (respond, response) = oneshot::channel::<Ts>();
             sender.send((count, respond)).unwrap();
             response.map(Result::ok).boxed()
