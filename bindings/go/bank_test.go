@@ -6,7 +6,6 @@ import (
 	"flag"
 	"fmt"
 	"math/rand/v2"
-	"net/http"
 	"strconv"
 	"sync"
 	"sync/atomic"
@@ -155,16 +154,16 @@ func (n *lossyNetwork) handle(m *message) {
 		n.hold(m)
 		return
 	}
-	status, body := m.deliver()
-	if status != http.StatusOK || n.commits.Add(1)%4 != 0 {
-		m.answer(status, body)
+	response := m.deliver()
+	if !succeeded(response) || n.commits.Add(1)%4 != 0 {
+		m.answer(response...)
 		return
 	}
 	switch n.lostCommits.Add(1) % 3 {
 	case 0:
-		m.answer(http.StatusServiceUnavailable, "<h1>No server is available</h1>")
+		m.answer(ferrite.Frame{Kind: ferrite.FrameError, Payload: []byte("\x00<h1>No server is available</h1>")})
 	case 1:
-		m.answer(status, body[:len(body)/2])
+		m.SendHalf(response[0])
 	}
 }
 

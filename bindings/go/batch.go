@@ -136,7 +136,7 @@ func newExpiry(options []Expiry) (expiry wireExpiry) {
 
 func newBatch(checks []Check, mutations ...Mutation) writeRequest {
 	return writeRequest{
-		Checks:    mapped(checks, func(check Check) wireCheck { return check.wire }),
-		Mutations: mapped(mutations, func(mutation Mutation) wireMutation { return mutation.wire }),
+		checks:    mapped(checks, func(check Check) wireCheck { return check.wire }),
+		mutations: mapped(mutations, func(mutation Mutation) wireMutation { return mutation.wire }),
 	}
 }

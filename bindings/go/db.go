@@ -1,5 +1,5 @@
-// Package ferrite is a client for the transactional keys of a Ferrite cluster. It uses the HTTP API of the cluster's entry ports,
-// and needs only the standard library.
+// Package ferrite is a client for the transactional keys of a Ferrite cluster. It connects to the cluster's entry ports, and
+// needs only the standard library.
 //
 // [Open] returns a [DB]. Use [DB.Apply] if you know your writes without reading, and [DB.Run] for a transaction.
 //
@@ -16,6 +16,8 @@ import (
 
 const defaultTimeout = 10 * time.Second
 
+var timestampRequest = request{name: "timestamp", fields: noFields}
+
 // Config has the settings of [Open]. Only Endpoints is required.
 type Config struct {
 	// Endpoints are entry ports or their load balancer, as host:port. The client uses one, and another while that fails.
@@ -23,7 +25,7 @@ type Config struct {
 	Endpoints []string
 	// Keyspace is a name on API V2, and empty on API V1.
 	Keyspace string
-	// TLS enables HTTPS. See [LoadTLS].
+	// TLS encrypts the connections. See [LoadTLS].
 	TLS *tls.Config
 	// Timeout limits each call and each page of a scan, including retries. A transfer that makes progress continues beyond it.
 	// Settling a write can take as long again. The default is 10 seconds.
@@ -33,7 +35,6 @@ type Config struct {
 // A DB is a cluster, or one of its keyspaces. It is safe for concurrent use. Each of its reads sees the latest data.
 type DB struct {
 	transport *transport
-	turns     *turns
 	// lifetime ends with Close.
 	lifetime context.Context
 	end      context.CancelFunc
@@ -45,8 +46,7 @@ func Open(config Config) (*DB, error) {
 	if err != nil {
 		return nil, err
 	}
-	db := &DB{transport: newTransport(config.Endpoints, config.Keyspace, cmp.Or(config.Timeout, defaultTimeout), tlsSource)}
-	db.turns = newTurns(db.transport)
+	db := &DB{transport: newTransport(config.Endpoints, config.Keyspace, cmp.Or(config.Timeout, defaultTimeout), newDialer(tlsSource))}
 	db.lifetime, db.end = context.WithCancel(context.Background())
 	return db, nil
 }
@@ -55,7 +55,7 @@ func Open(config Config) (*DB, error) {
 // held until they are released. It always returns nil.
 func (db *DB) Close() error {
 	db.end()
-	db.transport.http.CloseIdleConnections()
+	db.transport.disconnect()
 	return nil
 }
 
@@ -66,19 +66,15 @@ func (db *DB) Timestamp(ctx context.Context) (uint64, error) {
 }
 
 func (db *DB) now(ctx context.Context) (Checkpoint, error) {
-	var response struct {
-		TS        uint64 `json:"ts,string"`
-		ClusterID uint64 `json:"cluster_id,string"`
-	}
-	err := db.read(ctx, "timestamp", struct{}{}, &response)
-	return Checkpoint(response), err
+	response, err := db.call(ctx, timestampRequest)
+	return Checkpoint{response.ts, response.clusterID}, err
 }
 
-func (db *DB) read(ctx context.Context, route string, request, response any) error {
+func (db *DB) call(ctx context.Context, request request) (reply, error) {
 	if err := db.checkOpen(); err != nil {
-		return err
+		return reply{}, err
 	}
-	return db.transport.call(ctx, route, request, response)
+	return db.transport.call(ctx, request)
 }
 
 func (db *DB) checkOpen() error {

@@ -23,7 +23,7 @@ type position struct {
 }
 
 // exchange returns an attempt with the current endpoint. Only this starts probes, so a client that is not used sends nothing.
-func (t *transport) exchange() exchange {
+func (t *transport) exchange() *exchange {
 	p := &t.position
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -31,11 +31,11 @@ func (t *transport) exchange() exchange {
 		p.nextProbe = time.Now().Add(probeInterval)
 		go t.probeHome()
 	}
-	return exchange{t, p.current}
+	return &exchange{transport: t, endpoint: p.current}
 }
 
 // leave makes later requests use the next endpoint, unless another request has already left this one.
-func (x exchange) leave() {
+func (x *exchange) leave() {
 	p := &x.position
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -45,7 +45,7 @@ func (x exchange) leave() {
 }
 
 // isLeftBehind reports whether the client has returned home since this exchange began.
-func (x exchange) isLeftBehind() bool {
+func (x *exchange) isLeftBehind() bool {
 	return x.endpoint != x.position.home && x.transport.exchange().endpoint == x.position.home
 }
 
@@ -54,8 +54,8 @@ func (t *transport) probeHome() {
 	ctx, cancel := context.WithTimeout(context.Background(), probeInterval)
 	defer cancel()
 	p := &t.position
-	var response readResponse
-	if (exchange{t, p.home}).post(ctx, halfOfRest(ctx), "timestamp", struct{}{}, &response) == nil {
+	probe := &exchange{transport: t, endpoint: p.home}
+	if _, err := probe.post(ctx, halfOfRest(ctx), timestampRequest); err == nil {
 		p.mu.Lock()
 		defer p.mu.Unlock()
 		p.current = p.home

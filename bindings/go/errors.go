@@ -68,6 +68,9 @@ type Error struct {
 
 	// also is a second error that this one matches.
 	also error
+	// After a conflict, these say what the node keeps for the run's next attempt.
+	inTurn bool
+	hold   string
 }
 
 // Error returns the kind and the message.

@@ -2,8 +2,9 @@ package ferrite
 
 // Locks, in the protocol that all clients share. crates/client/src/txn/lease.rs explains why it is safe.
 //
-// The lock's key holds the record "lease:ID:VALUE" with a TTL, where the ID is a timestamp that only one attempt has. Acquiring
-// checks that the key is absent, and commits at most once. Renewing, releasing and guarded writes check for the record.
+// The lock's key holds the record "lease:ID:VALUE" with a TTL, where the ID is a timestamp that only one attempt has. A caller
+// waits in line until it gets an ID. Acquiring then checks that the key is absent, and commits at most once. Renewing, releasing
+// and guarded writes check for the record.
 
 import (
 	"bytes"
@@ -14,6 +15,8 @@ import (
 	"regexp"
 	"sync"
 	"time"
+
+	"ferrite/internal/msgpack"
 )
 
 const (
@@ -24,6 +27,8 @@ const (
 	renewalsPerTTL    = 5
 	// clockJump is how much earlier an election of PD can make keys expire.
 	clockJump = 3 * time.Second
+	// requestWaitMax is the longest wait in line of one request.
+	requestWaitMax = 5 * time.Minute
 )
 
 var recordHead = regexp.MustCompile(`^lease:[0-9]+:`)
@@ -58,8 +63,8 @@ type Lock struct {
 	releaseErr error
 }
 
-// Lock waits until key is free, and acquires it. It also waits while the cluster is unavailable. Waiters are not served in order,
-// and a lock is not reentrant. If the time runs out, it fails with [ErrLocked] or [ErrUnavailable].
+// Lock waits until key is free, and acquires it. It also waits while the cluster is unavailable. Waiters are served in order of
+// arrival, and a lock is not reentrant. If the time runs out, it fails with [ErrLocked] or [ErrUnavailable].
 //
 // The context limits only the wait. The lock is held until [Lock.Release]. After an error, anything that the call
 // has acquired is released in the background.
@@ -68,16 +73,30 @@ func (db *DB) Lock(ctx context.Context, key []byte, options LockOptions) (*Lock,
 	defer cancel(nil)
 	var pause backoff
 	var last error
+	var ticket uint64
 	for began := time.Now(); ; {
-		lock, err := db.TryLock(ctx, key, options)
-		if !Retryable(err) || options.Wait != 0 && time.Since(began) >= options.Wait {
+		// The first request only gets the ticket, which keeps the caller's place if a later one fails.
+		wait := requestWaitMax
+		if ticket == 0 {
+			wait = 0
+		} else if options.Wait != 0 {
+			wait = min(wait, max(0, options.Wait-time.Since(began)+time.Millisecond))
+		}
+		lock, err := db.lockWithin(ctx, key, options, &ticket, wait)
+		if !Retryable(err) {
 			return lock, err
 		}
 		// An attempt that the deadline has cut short says less than the one before it.
 		if last == nil || ctx.Err() == nil {
 			last = err
 		}
-		if !pause.wait(ctx) {
+		if options.Wait != 0 && time.Since(began) >= options.Wait {
+			return nil, last
+		}
+		if ticket == 0 || !errors.Is(err, ErrLocked) {
+			pause.wait(ctx)
+		}
+		if ctx.Err() != nil {
 			return nil, gaveUp(ctx, last)
 		}
 	}
@@ -85,6 +104,11 @@ func (db *DB) Lock(ctx context.Context, key []byte, options LockOptions) (*Lock,
 
 // TryLock is like [DB.Lock], but fails with [ErrLocked] instead of waiting.
 func (db *DB) TryLock(ctx context.Context, key []byte, options LockOptions) (*Lock, error) {
+	return db.lockWithin(ctx, key, options, new(uint64), 0)
+}
+
+// lockWithin waits in line for up to wait, and then makes one attempt. It sets ticket if that is 0.
+func (db *DB) lockWithin(ctx context.Context, key []byte, options LockOptions, ticket *uint64, wait time.Duration) (*Lock, error) {
 	ttl := cmp.Or(options.TTL, defaultLockTTL)
 	if ttl < lockTTLMin || ttl > lockTTLMax {
 		return nil, newError(ErrRefused, "the TTL of a lock is %v: expected 100 ms to 24 h", ttl)
@@ -92,14 +116,11 @@ func (db *DB) TryLock(ctx context.Context, key []byte, options LockOptions) (*Lo
 	if size := len(options.Value); size > lockValueBytesMax {
 		return nil, newError(ErrRefused, "the value of a lock has %d bytes: expected at most %d", size, lockValueBytesMax)
 	}
-	// Waiters only read, so that they do not queue with the holder's renewals.
-	snapshot := db.Snapshot()
-	if record, err := snapshot.Get(ctx, key); err == nil {
-		return nil, taken(key, record)
-	} else if !errors.Is(err, ErrNotFound) {
+	id, err := db.awaitLock(ctx, key, ticket, wait)
+	if err != nil {
 		return nil, err
 	}
-	record := fmt.Appendf(nil, "lease:%d:%s", snapshot.ts.Load(), options.Value)
+	record := fmt.Appendf(nil, "lease:%d:%s", id, options.Value)
 	lock := &Lock{transport: db.transport, key: bytes.Clone(key), record: record, ttl: ttl}
 	sent, err := lock.acquireUnlessCancelled(ctx, db)
 	if err != nil {
@@ -109,6 +130,30 @@ func (db *DB) TryLock(ctx context.Context, key []byte, options LockOptions) (*Lo
 	lock.held, lock.end = context.WithCancelCause(context.WithoutCancel(ctx))
 	go lock.keep(sent)
 	return lock, nil
+}
+
+// awaitLock returns the ID for the record once the key is free for this caller.
+func (db *DB) awaitLock(ctx context.Context, key []byte, ticket *uint64, wait time.Duration) (id uint64, err error) {
+	if err := db.checkOpen(); err != nil {
+		return 0, err
+	}
+	deadline := time.Now().Add(wait)
+	err = db.transport.retry(ctx, func(call context.Context) error {
+		wait, limit := max(0, time.Until(deadline)), halfOfRest(call)
+		limit.silence += wait
+		response, err := db.transport.exchange().post(call, limit, request{name: "await-lock", fields: func(e *msgpack.Encoder) {
+			e.Field("key").Binary(key)
+			if e.Field("wait_ms").Int(wait.Milliseconds()); *ticket != 0 {
+				e.Field("ticket").Uint(*ticket)
+			}
+		}})
+		id, *ticket = response.lockID, cmp.Or(*ticket, response.ticket)
+		return repeatable(err)
+	})
+	if err == nil && id == 0 {
+		return 0, locked(key)
+	}
+	return id, err
 }
 
 // Holder returns the Value of a lock's holder, or [ErrNotFound] if the lock is free.
@@ -219,9 +264,11 @@ func (l *Lock) renew(ctx context.Context, deadline time.Time) (time.Time, error)
 	ctx, cancel := context.WithDeadline(ctx, deadline)
 	defer cancel()
 	var pause backoff
+	renewal := l.putIf(l.Guard())
+	renewal.lane = laneUrgent
 	for {
 		sent := time.Now()
-		_, err := l.transport.send(ctx, within(min(halfOfRest(ctx).silence, l.transport.timeout)), l.putIf(l.Guard()))
+		_, err := l.transport.send(ctx, within(min(halfOfRest(ctx).silence, l.transport.timeout)), renewal)
 		if err == nil && time.Now().After(deadline) {
 			// After a pause of this process, the response can overtake the timer.
 			return sent, context.DeadlineExceeded
@@ -303,6 +350,10 @@ func taken(key, record []byte) error {
 	if _, err := recordValue(record); err != nil {
 		return err
 	}
+	return locked(key)
+}
+
+func locked(key []byte) error {
 	return &Error{Kind: ErrLocked, Message: "the lock has another holder", Key: bytes.Clone(key)}
 }
 

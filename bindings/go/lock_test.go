@@ -56,22 +56,22 @@ func TestLockSurvivesALostResponseInEachStep(t *testing.T) {
 	var acquisitions, releases, renewals atomic.Int32
 	renewed := make(chan struct{})
 	db := open(t, proxy(t, server, func(m *message) {
-		status, body := m.deliver()
+		response := m.deliver()
 		step := &renewals
-		if m.has(`"exists"`) {
+		if m.has("exists") {
 			step = &acquisitions
-		} else if m.has(`"delete"`) {
+		} else if m.has("delete") {
 			step = &releases
 		}
 		// Only every second write that commits is answered.
-		if m.isWrite() && !strings.Contains(body, "error") {
+		if m.isWrite() && succeeded(response) {
 			if count := step.Add(1); count%2 == 1 || step == &releases {
 				return
 			} else if count == 2 && step == &renewals {
 				close(renewed)
 			}
 		}
-		m.answer(status, body)
+		m.answer(response...)
 	}))
 	ctx, cancel := context.WithCancel(t.Context())
 	lock := must(db.Lock(ctx, lockKey, ferrite.LockOptions{TTL: 20 * time.Second}))
@@ -91,7 +91,7 @@ func TestCancelledAcquisitionIsReleasedAlthoughItArrivesLate(t *testing.T) {
 	ctx, cancel := context.WithCancel(t.Context())
 	arrived := make(chan struct{})
 	db := open(t, proxy(t, server, func(m *message) {
-		if m.has(`"exists"`) {
+		if m.has("exists") {
 			defer close(arrived)
 			cancel()
 			// This gives a premature clean-up time to overtake.
@@ -110,7 +110,7 @@ func TestHolderThatIsCutOffLosesItsLock(t *testing.T) {
 	var isCutOff atomic.Bool
 	db := open(t, proxy(t, server, func(m *message) {
 		if isCutOff.Load() {
-			<-m.ctx.Done()
+			<-m.Done()
 		} else {
 			m.forward()
 		}
@@ -128,4 +128,33 @@ func TestHolderThatIsCutOffLosesItsLock(t *testing.T) {
 		return nil
 	}), ferrite.ErrLeaseLost)
 	is(t, lock.Release(ctx), ferrite.ErrLeaseLost)
+}
+
+func TestWaitersGetTheLockInOrderOfArrival(t *testing.T) {
+	t.Parallel()
+	server, ctx, options := ferritetest.Start(t), t.Context(), ferrite.LockOptions{TTL: time.Hour}
+	const waiters = 5
+	waiting, served := make(chan struct{}, 100), make(chan int, waiters)
+	db := open(t, proxy(t, server, func(m *message) {
+		if m.has("ticket") {
+			waiting <- struct{}{}
+		}
+		m.forward()
+	}))
+	first := must(db.Lock(ctx, lockKey, options))
+	for i := range waiters {
+		go func() {
+			lock := must(db.Lock(ctx, lockKey, options))
+			served <- i
+			_ = lock.Release(ctx)
+		}()
+		<-waiting
+	}
+	// The last request must reach the store.
+	time.Sleep(time.Second)
+	is(t, first.Release(ctx), nil)
+	for i := range waiters {
+		equal(t, <-served, i)
+	}
+	equal(t, len(waiting), 0)
 }

@@ -4,15 +4,13 @@ package ferrite_test
 
 import (
 	"bytes"
-	"context"
+	"encoding/binary"
 	"errors"
-	"io"
 	"iter"
-	"maps"
-	"net/http"
-	"net/http/httptest"
-	"path"
+	"math"
+	"net"
 	"reflect"
+	"slices"
 	"testing"
 	"time"
 
@@ -22,67 +20,77 @@ import (
 
 // A message is a request at the proxy. If its handler does not answer, the client's connection breaks.
 type message struct {
-	http.ResponseWriter
-	ctx        context.Context
-	url, route string
-	body       []byte
-	headers    http.Header
+	*ferrite.Arrival
+	server     string
 	isAnswered bool
 }
 
 // proxy returns the address of a proxy of server.
 func proxy(t *testing.T, server *ferritetest.Server, handle func(*message)) string {
-	listener := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		body, err := io.ReadAll(r.Body)
-		m := &message{w, r.Context(), "http://" + server.Endpoint + r.RequestURI, path.Base(r.URL.Path), body, r.Header.Clone(), false}
-		if err == nil {
-			handle(m)
+	listener := must(net.Listen("tcp", "127.0.0.1:0"))
+	t.Cleanup(func() { _ = listener.Close() })
+	go func() {
+		for socket, err := listener.Accept(); err == nil; socket, err = listener.Accept() {
+			go ferrite.Serve(socket, func(arrival *ferrite.Arrival) {
+				m := &message{Arrival: arrival, server: server.Endpoint}
+				if handle(m); !m.isAnswered {
+					m.Disconnect()
+				}
+			})
 		}
-		if !m.isAnswered {
-			panic(http.ErrAbortHandler)
-		}
-	}))
-	t.Cleanup(listener.Close)
-	return listener.Listener.Addr().String()
+	}()
+	return listener.Addr().String()
 }
 
 func (m *message) isWrite() bool {
-	return m.route == "apply" || m.route == "commit"
+	return m.Name == "apply" || m.Name == "commit"
 }
 
 func (m *message) has(text string) bool {
-	return bytes.Contains(m.body, []byte(text))
+	return bytes.Contains(m.Frame.Payload, []byte(text))
 }
 
-// open sends the request to the server.
-func (m *message) open(ctx context.Context) *http.Response {
-	request := must(http.NewRequestWithContext(ctx, http.MethodPost, m.url, bytes.NewReader(m.body)))
-	request.Header = m.headers
-	response, err := http.DefaultClient.Do(request)
-	if err != nil {
-		panic(http.ErrAbortHandler)
+// stream sends the request to the server, with unlimited credit, and yields the frames that answer it.
+func (m *message) stream(yield func(ferrite.Frame) bool) {
+	peer := ferrite.Connect(m.server)
+	if peer == nil {
+		return
 	}
-	return response
+	defer peer.Close()
+	request := ferrite.Frame{Kind: m.Frame.Kind, Payload: bytes.Clone(m.Frame.Payload)}
+	binary.BigEndian.PutUint32(request.Payload[4:], math.MaxUint32)
+	for peer.Send(1, request, 0); ; {
+		id, next, err := peer.Receive()
+		if err != nil || id == 1 && (!yield(next) || next.Kind != ferrite.FramePart) {
+			return
+		}
+	}
 }
 
 // deliver returns the server's response, which the client does not get.
-func (m *message) deliver() (status int, body string) {
-	response := m.open(context.Background())
-	defer response.Body.Close()
-	return response.StatusCode, string(must(io.ReadAll(response.Body)))
+func (m *message) deliver() []ferrite.Frame {
+	return slices.Collect(m.stream)
 }
 
-func (m *message) answer(status int, body string) {
-	m.isAnswered = true
-	m.WriteHeader(status)
-	_, _ = io.WriteString(m, body)
+func (m *message) answer(frames ...ferrite.Frame) {
+	m.isAnswered = len(frames) > 0
+	m.Send(frames...)
 }
 
 func (m *message) forward() {
-	response := m.open(context.Background())
-	defer response.Body.Close()
-	maps.Copy(m.Header(), response.Header)
-	m.answer(response.StatusCode, string(must(io.ReadAll(response.Body))))
+	m.answer(m.deliver()...)
+}
+
+func succeeded(response []ferrite.Frame) bool {
+	return len(response) > 0 && response[0].Kind != ferrite.FrameError
+}
+
+func success(object string) ferrite.Frame {
+	return ferrite.Answer(ferrite.FrameLast, object)
+}
+
+func failure(object string) ferrite.Frame {
+	return ferrite.Answer(ferrite.FrameError, `{"error": `+object+`}`)
 }
 
 func open(t *testing.T, endpoints ...string) *ferrite.DB {

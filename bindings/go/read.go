@@ -5,6 +5,7 @@ package ferrite
 import (
 	"bytes"
 	"context"
+	"errors"
 	"iter"
 	"math"
 	"slices"
@@ -12,11 +13,8 @@ import (
 	"time"
 )
 
-// The pages of a scan start small, because many loops end early.
-const (
-	pageEntriesMin = 128
-	pageEntriesMax = 4096
-)
+// scanWindowBytes is how far a scan reads ahead of its loop.
+const scanWindowBytes = 2 << 20
 
 // batchKeysMax limits the keys of one request.
 const batchKeysMax = 4096
@@ -67,21 +65,21 @@ func (r Range) from(key []byte, reverse bool) Range {
 	return Range{newBlob(key), r.End}
 }
 
-func (r Range) span() span {
-	return span{Start: newBlob(r.Start), End: newBlob(r.End)}
+func (r Range) clone() Range {
+	return Range{newBlob(r.Start), newBlob(r.End)}
 }
 
 // A ScanOption changes what a scan yields.
 type ScanOption func(*scanOptions)
 
 type scanOptions struct {
-	limit             int
+	limit             int64
 	reverse, keysOnly bool
 }
 
 // Limit ends a scan after count entries.
 func Limit(count int) ScanOption {
-	return func(options *scanOptions) { options.limit = count }
+	return func(options *scanOptions) { options.limit = int64(count) }
 }
 
 // Reverse scans from the end of the range to its start.
@@ -95,7 +93,7 @@ func KeysOnly() ScanOption {
 }
 
 func newScanOptions(options []ScanOption) scanOptions {
-	all := scanOptions{limit: math.MaxInt}
+	all := scanOptions{limit: math.MaxInt64}
 	for _, set := range options {
 		set(&all)
 	}
@@ -138,6 +136,8 @@ func (db *DB) Scan(ctx context.Context, keys Range, options ...ScanOption) iter.
 type Snapshot struct {
 	db    *DB
 	inTxn bool
+	// run is nil outside a run.
+	run *run
 	// ts is 0 until the first read has returned.
 	ts atomic.Uint64
 }
@@ -188,14 +188,16 @@ func (s *Snapshot) Scan(ctx context.Context, keys Range, options ...ScanOption) 
 }
 
 // A readFunc sends a request to one snapshot.
-type readFunc func(ctx context.Context, route string, request readRequest) (readResponse, error)
+type readFunc func(ctx context.Context, request readRequest) (reply, error)
 
 // batchGet reads the keys in parts, which it halves while their entries do not fit in a response.
 func (read readFunc) batchGet(ctx context.Context, keys [][]byte) (entries []Entry, _ error) {
-	keys = slices.CompactFunc(slices.SortedFunc(slices.Values(keys), bytes.Compare), bytes.Equal)
+	if len(keys) > 1 {
+		keys = slices.CompactFunc(slices.SortedFunc(slices.Values(keys), bytes.Compare), bytes.Equal)
+	}
 	for count := batchKeysMax; len(keys) > 0; {
 		count = min(count, len(keys))
-		found, err := read.part(ctx, keys[:count])
+		found, err := read(ctx, readRequest{keys: keys[:count]})
 		if refused := asKind(err, ErrRefused); refused != nil && refused.Reason == "too_large" && count > 1 {
 			count /= 2
 			continue
@@ -203,61 +205,103 @@ func (read readFunc) batchGet(ctx context.Context, keys [][]byte) (entries []Ent
 		if err != nil {
 			return nil, err
 		}
-		entries, keys = append(entries, found...), keys[count:]
+		if keys = keys[count:]; entries == nil {
+			entries = found.entries
+		} else {
+			entries = append(entries, found.entries...)
+		}
 	}
 	return entries, nil
 }
 
-func (read readFunc) part(ctx context.Context, keys [][]byte) ([]Entry, error) {
-	route, request := "batch-get", readRequest{Keys: mapped(keys, newBlob)}
-	if len(keys) == 1 {
-		route, request = "get", readRequest{span: span{Key: request.Keys[0]}}
-	}
-	response, err := read(ctx, route, request)
-	if response.Entry != nil {
-		return []Entry{response.Entry.entry()}, nil
-	}
-	return mapped(response.Entries, wireEntry.entry), err
-}
-
+// scan continues with a new request if its stream fails.
 func (read readFunc) scan(ctx context.Context, keys Range, options scanOptions) iter.Seq2[Entry, error] {
 	return func(yield func(Entry, error) bool) {
-		request := readRequest{span: keys.span(), Reverse: options.reverse, KeysOnly: options.keysOnly}
-		for left := options.limit; left > 0 && !keys.isEmpty(); {
-			request.Limit = min(max(2*request.Limit, pageEntriesMin), pageEntriesMax, left)
-			page, err := read(ctx, "scan", request)
+		request := readRequest{scanned: keys.clone(), options: options}
+		var stream *exchange
+		defer func() { stream.close() }()
+		for request.options.limit > 0 && !keys.isEmpty() {
+			var page reply
+			err := ErrUnavailable
+			if stream != nil && ctx.Err() == nil {
+				page, err = stream.next(ctx, stream.timeout/2, scanWindowBytes)
+			}
+			if errors.Is(err, ErrUnavailable) {
+				stream.close()
+				page, err = read(ctx, request)
+				stream = page.stream
+			}
 			if err != nil {
 				yield(Entry{}, err)
 				return
 			}
-			for _, entry := range page.Entries {
-				if !yield(entry.entry(), nil) {
+			if page.next == nil {
+				// The node ends the stream by itself.
+				stream = nil
+			}
+			for _, entry := range page.entries {
+				if !yield(entry, nil) {
 					return
 				}
 			}
-			if page.Next == nil {
+			if page.next == nil {
 				return
 			}
-			request.span, left = *page.Next, left-len(page.Entries)
+			request.scanned = *page.next
+			request.options.limit -= int64(len(page.entries))
 		}
 	}
 }
 
 // read lets the first response choose the timestamp. A concurrent read that got another one is repeated.
-func (s *Snapshot) read(ctx context.Context, route string, request readRequest) (readResponse, error) {
+func (s *Snapshot) read(ctx context.Context, request readRequest) (reply, error) {
+	if s.run != nil && s.ts.Load() == 0 {
+		// Another read must not choose the timestamp while this one waits for the run's turn.
+		s.run.firstRead.Lock()
+		defer s.run.firstRead.Unlock()
+	}
 	for {
-		var response readResponse
-		request.TS, request.inTxn = s.ts.Load(), s.inTxn
-		if err := s.db.read(ctx, route, request, &response); err != nil {
-			return readResponse{}, err
+		if request.ts, request.inTxn, request.run = s.ts.Load(), s.inTxn, nil; request.ts == 0 {
+			request.run = s.run
 		}
-		if response.TS == 0 {
-			return readResponse{}, newError(ErrConfiguration, "the response has no timestamp: expected an entry port")
+		response, err := s.db.read(ctx, &request)
+		if err != nil {
+			return reply{}, err
 		}
-		if request.TS != 0 || s.ts.CompareAndSwap(0, response.TS) {
+		if request.run != nil {
+			s.run.onFirstRead(response.needsEnd)
+		}
+		if response.ts != 0 && (request.ts != 0 || s.ts.CompareAndSwap(0, response.ts)) {
 			return response, nil
 		}
+		if response.stream.close(); response.ts == 0 {
+			return reply{}, newError(ErrConfiguration, "the response has no timestamp: expected an entry port")
+		}
 	}
+}
+
+// read returns the response, or the first page of a scan with its stream.
+func (db *DB) read(ctx context.Context, read *readRequest) (response reply, err error) {
+	if err := db.checkOpen(); err != nil {
+		return reply{}, err
+	}
+	t, request := db.transport, read.request()
+	request.needsToken = t.tokens.isLow(read.inTxn)
+	err = t.retry(ctx, func(call context.Context) (err error) {
+		x, limit := t.exchange(), halfOfRest(call).atLeast(read.run.patience())
+		if read.keys != nil {
+			response, err = x.post(call, limit, request)
+		} else if _, err = x.begin(ctx, limit, request); err == nil {
+			if response, err = x.next(ctx, limit.silence, request.credit); err == nil {
+				response.stream = x
+			}
+		}
+		if err != nil {
+			x.close()
+		}
+		return repeatable(err)
+	})
+	return response, err
 }
 
 func onlyEntry(entries []Entry, err error) (Entry, error) {

@@ -1,44 +1,40 @@
 package ferrite
 
-// Repeats a transaction until it commits, and decides when it waits for a turn: before its first read or its first commit if its
-// subject is hot, and otherwise after a conflict. A subject is a key that it reads and writes, or the point from which it scans, if it
-// writes within the result.
+// Repeats a transaction until it commits.
+//
+// The first read and the commit of each attempt name the run. The entry node makes those requests wait while other runs have the
+// turn, and after repeated conflicts it locks the keys for the next attempt. Neither protects anything, so a run can do without.
 
 import (
 	"context"
 	"errors"
-	"slices"
+	"math/rand/v2"
 	"sync"
 	"time"
+
+	"ferrite/internal/msgpack"
 )
 
 const (
 	defaultRunTimeout = 30 * time.Second
-	// The most scans, and the most keys, that count as subjects.
-	subjectsMax = 32
-	// A term has time for several attempts, because the first may lose to a client that has yet to notice the queue.
-	attemptsPerTerm = 3
-	// After this many conflicts, a run also waits for the turn of what it only reads.
-	readConflictsMax = 3
+	// endWaitMax is how long Run waits for the node to pass its turn on.
+	endWaitMax = 200 * time.Millisecond
 )
 
-// A seat has the turn of one run.
-type seat struct {
-	turns *turns
+type run struct {
+	id        uint64
+	transport *transport
 	// attempts ends when no further attempt may start.
-	attempts     context.Context
+	attempts  context.Context
+	firstRead sync.Mutex
+
+	mu           sync.Mutex
 	attemptBegan time.Time
-	conflicts    int
-	turn         *turn
-	// losses counts the conflicts on each key.
-	losses map[string]int
+	// isKept is true while the node may have state for the run.
+	isKept  bool
+	hasLost bool
 	// hold names the locks of the current attempt, if it has any.
 	hold string
-
-	// firstRead is done by the end of the first attempt. After that, only the run's goroutine uses the seat.
-	firstRead sync.Once
-	// hotRead is the hot subject of the first read, if it had one.
-	hotRead *string
 }
 
 // Run calls function in a transaction, and commits it. If function fails, nothing is written, and Run returns its error.
@@ -55,38 +51,27 @@ func (db *DB) Run(ctx context.Context, function func(txn *Txn) error) error {
 		attempts, cancel = context.WithTimeout(ctx, defaultRunTimeout)
 		defer cancel()
 	}
-	seat := &seat{turns: db.turns, attempts: attempts, losses: map[string]int{}}
-	defer seat.leave()
-	defer seat.releaseHold()
+	r := &run{id: 1 + rand.Uint64N(exactMax), transport: db.transport, attempts: attempts, attemptBegan: time.Now()}
+	defer r.end()
 	var pause backoff
-	for isFirst := true; ; isFirst = false {
+	for {
 		txn := db.Begin()
-		txn.seat, seat.attemptBegan = seat, time.Now()
+		txn.snapshot.run = r
 		err := function(txn)
 		if err == nil {
-			if isFirst && !seat.beforeCommit(txn.subjects()) {
-				// The function may have rolled back, which is final.
-				if err := txn.whileOpen(func() { txn.ended = true }); err != nil {
-					return err
-				}
-				continue
-			}
 			if _, err = txn.commit(ctx); !needsNewAttempt(err) {
 				return err
 			}
 		} else if readFailure := txn.abort(); readFailure == nil || errors.Is(err, ErrUndetermined) {
 			return err
 		}
-		seat.releaseHold()
 		conflict := asKind(err, ErrConflict)
 		if conflict == nil {
-			seat.leave()
-		} else if seat.turn != nil {
-			// The others would wait for a long pause too.
-			pause = backoff{}
+			r.end()
 		}
-		if pause.wait(attempts) && conflict != nil {
-			seat.afterConflict(txn, conflict.Key)
+		// Others wait for a run that has the turn or locks.
+		if conflict == nil || !conflict.inTurn && conflict.hold == "" {
+			pause.wait(attempts)
 		}
 		if attempts.Err() != nil {
 			return gaveUp(attempts, err)
@@ -99,134 +84,71 @@ func needsNewAttempt(err error) bool {
 	return Retryable(err) || errors.Is(err, ErrTooOld)
 }
 
-// beforeRead precedes a read of keys, or a scan from a key. The seat is nil outside a run.
-func (s *seat) beforeRead(ctx context.Context, keys ...[]byte) {
-	if s == nil || len(keys) == 0 {
+func (r *run) onFirstRead(needsEnd bool) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.isKept, r.attemptBegan = needsEnd, time.Now()
+}
+
+// join names the run in a commit that can conflict. The run is nil outside Run.
+func (r *run) join(request *writeRequest) {
+	if r == nil || len(request.reads) == 0 || len(request.mutations) == 0 {
 		return
 	}
-	s.firstRead.Do(func() {
-		subjects := mapped(keys[:min(len(keys), subjectsMax)], func(key []byte) string { return string(key) })
-		if i, hasReaders := s.turns.heat.firstHot(subjects); i >= 0 {
-			if s.hotRead = &subjects[i]; !hasReaders {
-				s.wait(ctx, subjects[i])
-			}
-		}
-	})
-}
-
-// beforeCommit returns false if the attempt has waited for other runs, so that its commit would conflict.
-func (s *seat) beforeCommit(subjects []string) bool {
-	if s.onFunctionEnd(subjects); s.holdsOneOf(subjects) {
-		return true
-	}
-	if i, _ := s.turns.heat.firstHot(subjects); i >= 0 {
-		return !s.wait(s.attempts, subjects[i])
-	}
-	for _, subject := range subjects {
-		if s.turns.heat.onCommit(subject, time.Since(s.attemptBegan)) {
-			close(s.turns.enter(subject, termMin).ended)
-		}
-	}
-	return true
-}
-
-// afterConflict waits for the turn of the next attempt. key is nil if it is not known.
-func (s *seat) afterConflict(txn *Txn, key []byte) {
-	subjects, lost := txn.subjects(), txn.subjectOf(key)
-	s.onFunctionEnd(subjects)
-	if s.conflicts++; key != nil {
-		s.losses[string(key)]++
-	}
-	attempt := time.Since(s.attemptBegan)
-	defer s.holdLostKeys(attempt)
-	// A key that is only written is often derived from a subject, such as a log entry under the next number of a counter.
-	_, isWritten := txn.writes[string(key)]
-	isDerived := isWritten && s.losses[string(key)] == 1
-	hot, _ := s.turns.heat.firstHot(subjects)
-	switch {
-	case hot >= 0 && s.turn == nil:
-		s.wait(s.attempts, subjects[hot])
-	case key != nil && (slices.Contains(subjects, lost) || s.conflicts >= readConflictsMax && !isDerived):
-		s.wait(s.attempts, lost)
-	case s.holdsOneOf(subjects):
-		s.wait(s.attempts, s.turn.subject)
-	case (key == nil || isDerived) && len(subjects) > 0:
-		s.wait(s.attempts, subjects[0])
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if request.run, request.hold, r.hold = r, r.hold, ""; r.isKept {
+		request.lane = laneOfRun
 	}
 }
 
-// leave passes the turn on, if the run has one.
-func (s *seat) leave() {
-	if s.onFunctionEnd(nil); s.turn != nil {
-		s.turn.end()
-		s.turn = nil
+// onCommit follows a commit that has named the run.
+func (r *run) onCommit(err error) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if conflict := asKind(err, ErrConflict); conflict != nil {
+		r.isKept, r.hasLost, r.hold = true, true, conflict.hold
+	} else if err == nil {
+		r.isKept = false
 	}
 }
 
-func (s *seat) onFunctionEnd(subjects []string) {
-	s.firstRead.Do(func() {})
-	if s.hotRead != nil && !slices.Contains(subjects, *s.hotRead) {
-		s.turns.heat.onReader(*s.hotRead)
-	}
-	s.hotRead = nil
+// took returns how long the function has run since its first read.
+func (r *run) took() time.Duration {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	return min(time.Since(r.attemptBegan), serverTimeoutMax)
 }
 
-func (s *seat) holdsOneOf(subjects []string) bool {
-	return s.turn != nil && slices.Contains(subjects, s.turn.subject)
+// patience returns the time that a request needs for a long queue. The run is nil outside Run.
+func (r *run) patience() time.Duration {
+	if r == nil {
+		return 0
+	}
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if !r.hasLost {
+		return 0
+	}
+	return min(rest(r.attempts), serverTimeoutMax)
 }
 
-// wait takes at most half of the time that is left. It returns true if the run gets the turn after another run.
-func (s *seat) wait(ctx context.Context, subject string) bool {
-	if s.turn != nil {
-		if s.turn.subject == subject && !isClosed(s.turn.passedOn) {
-			return false
-		}
-		close(s.turn.ended)
+// end passes the turn on and releases the locks, if the node has any. After an error, they expire.
+func (r *run) end() {
+	r.mu.Lock()
+	wasKept := r.isKept
+	r.isKept, r.hold = false, ""
+	if r.mu.Unlock(); !wasKept {
+		return
 	}
-	left := rest(s.attempts)
-	if _, hasDeadline := ctx.Deadline(); hasDeadline {
-		left = min(left, rest(ctx))
-	}
-	ctx, cancel := context.WithTimeout(ctx, left/2)
-	defer cancel()
-	s.turn = s.turns.enter(subject, termAfter(time.Since(s.attemptBegan)))
+	ended := make(chan struct{})
+	go func() {
+		defer close(ended)
+		ending := request{name: "end-run", fields: func(e *msgpack.Encoder) { e.Field("run").Uint(r.id) }}
+		_, _ = r.transport.exchange().post(context.Background(), within(r.transport.timeout), ending)
+	}()
 	select {
-	case <-s.turn.granted:
-	case <-ctx.Done():
-		close(s.turn.ended)
-		s.turn = nil
+	case <-ended:
+	case <-time.After(endWaitMax):
 	}
-	s.attemptBegan = time.Now()
-	return s.turn != nil && s.turn.hasWaited
-}
-
-func termAfter(attempt time.Duration) time.Duration {
-	return min(termMin+attemptsPerTerm*attempt, termMax)
-}
-
-// subjects returns those of scans first.
-func (t *Txn) subjects() (subjects []string) {
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	for _, scan := range t.scans[:min(len(t.scans), subjectsMax)] {
-		if len(t.writesIn(scan.reached)) > 0 {
-			subjects = append(subjects, scan.subject)
-		}
-	}
-	var keys []string
-	for key := range t.writes {
-		if t.readKeys[key] {
-			keys = append(keys, key)
-		}
-	}
-	slices.Sort(keys)
-	return append(subjects, keys[:min(len(keys), subjectsMax)]...)
-}
-
-// subjectOf returns the subject through which a transaction that has ended read key.
-func (t *Txn) subjectOf(key []byte) string {
-	if i := slices.IndexFunc(t.scans, func(scan *scanned) bool { return scan.reached.Contains(key) }); i >= 0 {
-		return t.scans[i].subject
-	}
-	return string(key)
 }

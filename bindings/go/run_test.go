@@ -4,9 +4,7 @@ import (
 	"bytes"
 	"context"
 	"fmt"
-	"net/http"
 	"strconv"
-	"strings"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -112,9 +110,11 @@ func TestDrainReadsEachKeyAFewTimes(t *testing.T) {
 	server, ctx := ferritetest.Start(t), t.Context()
 	var entries atomic.Int64
 	db := open(t, proxy(t, server, func(m *message) {
-		status, body := m.deliver()
-		entries.Add(int64(strings.Count(body, `"value"`)))
-		m.answer(status, body)
+		response := m.deliver()
+		for _, frame := range response {
+			entries.Add(int64(bytes.Count(frame.Payload, []byte("value"))))
+		}
+		m.answer(response...)
 	}))
 	for _, options := range [][]ferrite.ScanOption{{ferrite.Limit(1)}, {ferrite.Limit(1), ferrite.Reverse()}} {
 		var puts []ferrite.Mutation
@@ -161,8 +161,8 @@ func TestRunStartsAgainAfterARestore(t *testing.T) {
 		must(0, direct.Put(ctx, []byte("q/0"), []byte("0")))
 		var attempts atomic.Int32
 		db := open(t, proxy(t, server, func(m *message) {
-			if m.route == route && attempts.Load() == 1 {
-				m.answer(http.StatusGone, `{"error": {"code": "too_old", "reason": "broken_history", "retryable": false}}`)
+			if m.Name == route && attempts.Load() == 1 {
+				m.answer(failure(`{"code": "too_old", "reason": "broken_history", "retryable": false}`))
 			} else {
 				m.forward()
 			}
@@ -173,5 +173,32 @@ func TestRunStartsAgainAfterARestore(t *testing.T) {
 		}), nil)
 		equal(t, attempts.Load(), 2)
 		equal(t, string(must(direct.Get(ctx, []byte("q/0")))), "1")
+	}
+}
+
+// Each stream breaks within its second page.
+func TestScanResumesAtItsSnapshot(t *testing.T) {
+	t.Parallel()
+	server, ctx := ferritetest.Start(t), t.Context()
+	direct, all := server.Open(t), ferrite.Prefix([]byte("k/"))
+	var puts []ferrite.Mutation
+	for i := range 500 {
+		puts = append(puts, ferrite.Put(fmt.Appendf(nil, "k/%03d", i), []byte("old")))
+	}
+	db := open(t, proxy(t, server, func(m *message) {
+		response := m.deliver()
+		must(direct.Apply(ctx, nil, ferrite.Put([]byte("k/250"), []byte("new")), ferrite.Delete([]byte("k/251"))))
+		if len(response) > 3 {
+			m.Send(response[:2]...)
+			m.SendHalf(response[2])
+		} else {
+			m.answer(response...)
+		}
+	}))
+	for _, options := range [][]ferrite.ScanOption{nil, {ferrite.Reverse()}, {ferrite.Limit(300)}} {
+		must(direct.Apply(ctx, nil, puts...))
+		want := pairs(direct.Scan(ctx, all, options...))
+		equal(t, len(want) >= 300, true)
+		equal(t, pairs(db.Scan(ctx, all, options...)), want)
 	}
 }

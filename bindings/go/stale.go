@@ -10,29 +10,29 @@ import (
 // A StaleSnapshot reads the recovery point of a standby or a fenced cluster. It is safe for concurrent use, and needs no closing.
 type StaleSnapshot struct {
 	db   *DB
-	keys span
+	keys Range
 	// point is nil until the first read.
 	point atomic.Pointer[recoveryPoint]
 }
 
 type recoveryPoint struct {
-	Snapshot string `json:"stale_snapshot"`
-	TimeMs   int64  `json:"stale_time_ms"`
+	snapshot string
+	timeMs   int64
 }
 
 // StaleSnapshot returns the latest view of keys that a standby or a fenced cluster serves at its first read, or the present on a
 // primary. It rejects reads of other keys.
 func (db *DB) StaleSnapshot(keys Range) *StaleSnapshot {
-	return &StaleSnapshot{db: db, keys: keys.span()}
+	return &StaleSnapshot{db: db, keys: keys.clone()}
 }
 
 // StaleTime returns when the primary had this state, or the zero time on a primary. It counts as a read.
 func (s *StaleSnapshot) StaleTime(ctx context.Context) (time.Time, error) {
 	point, err := s.recoveryPoint(ctx)
-	if err != nil || point.TimeMs == 0 {
+	if err != nil || point.timeMs == 0 {
 		return time.Time{}, err
 	}
-	return time.UnixMilli(point.TimeMs), nil
+	return time.UnixMilli(point.timeMs), nil
 }
 
 // Get implements [Reader].
@@ -56,23 +56,22 @@ func (s *StaleSnapshot) Scan(ctx context.Context, keys Range, options ...ScanOpt
 	return readFunc(s.read).scan(ctx, keys, newScanOptions(options))
 }
 
-func (s *StaleSnapshot) read(ctx context.Context, route string, request readRequest) (readResponse, error) {
-	var response readResponse
+func (s *StaleSnapshot) read(ctx context.Context, request readRequest) (reply, error) {
 	point, err := s.recoveryPoint(ctx)
-	if err == nil {
-		request.StaleSnapshot = point.Snapshot
-		err = s.db.read(ctx, route, request, &response)
+	if err != nil {
+		return reply{}, err
 	}
-	return response, err
+	request.staleSnapshot = point.snapshot
+	return s.db.read(ctx, &request)
 }
 
 func (s *StaleSnapshot) recoveryPoint(ctx context.Context) (*recoveryPoint, error) {
 	if s.point.Load() == nil {
-		var point recoveryPoint
-		if err := s.db.read(ctx, "stale-snapshot", s.keys, &point); err != nil {
+		response, err := s.db.call(ctx, request{name: "stale-snapshot", fields: s.keys.encode})
+		if err != nil {
 			return nil, err
 		}
-		s.point.CompareAndSwap(nil, &point)
+		s.point.CompareAndSwap(nil, &response.point)
 	}
 	return s.point.Load(), nil
 }

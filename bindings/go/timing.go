@@ -5,7 +5,6 @@ package ferrite
 import (
 	"context"
 	"errors"
-	"io"
 	"math/rand/v2"
 	"time"
 )
@@ -37,6 +36,14 @@ func (l limits) extended(bytes int) limits {
 	return within(l.silence + time.Duration(bytes/commitBytesPerSecond)*time.Second)
 }
 
+// atLeast raises the limits for a request that the node may keep waiting.
+func (l limits) atLeast(silence time.Duration) limits {
+	if l.silence <= 0 {
+		return l
+	}
+	return within(max(l.silence, silence))
+}
+
 func within(silence time.Duration) limits {
 	return limits{silence: silence, server: silence - silence/4}
 }
@@ -61,17 +68,6 @@ func callerOf(ctx context.Context) context.Context {
 func rest(ctx context.Context) time.Duration {
 	deadline, _ := ctx.Deadline()
 	return time.Until(deadline)
-}
-
-// A progressReader reports each read of a body.
-type progressReader struct {
-	io.ReadCloser
-	onProgress func()
-}
-
-func (r progressReader) Read(buffer []byte) (int, error) {
-	defer r.onProgress()
-	return r.ReadCloser.Read(buffer)
 }
 
 // A backoff is a random pause that doubles from 5 to 400 ms.

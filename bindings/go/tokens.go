@@ -9,12 +9,13 @@ import (
 	"strings"
 	"sync"
 	"time"
+
+	"ferrite/internal/msgpack"
 )
 
 const (
-	nextTokenHeader = "Ferrite-Next-Token"
-	// An older token would work too, but a store searches all the versions that its key has got since.
-	spareTokenAgeMax = 250 * time.Millisecond
+	// A node accepts a token for a minute.
+	spareTokenAgeMax = 50 * time.Second
 	spareTokensMax   = 1024
 )
 
@@ -23,6 +24,8 @@ type tokenPool struct {
 	mu sync.Mutex
 	// spares has the newest last.
 	spares []spareToken
+	// hasWritten is false for a client that only reads.
+	hasWritten bool
 }
 
 type spareToken struct {
@@ -37,25 +40,13 @@ func (t *transport) token(ctx context.Context, mutations []wireMutation) (string
 	if template := t.tokens.take(); template != "" {
 		return strings.Replace(template, "*", hex.EncodeToString(key), 1), nil
 	}
-	var response struct{ Token string }
-	err := t.post(ctx, halfOfRest(ctx), "token", map[string]blob{"key": key}, &response)
-	return response.Token, repeatable(err)
-}
-
-// needsNextToken reports whether the response to request should bring a spare token.
-func (t *transport) needsNextToken(request any) bool {
-	switch request := request.(type) {
-	case writeRequest:
-		return request.Token != ""
-	case readRequest:
-		return request.inTxn && t.tokens.isLow()
-	default:
-		return false
-	}
+	fields := func(e *msgpack.Encoder) { e.Field("key").Binary(key) }
+	response, err := t.exchange().post(ctx, halfOfRest(ctx), request{name: "token", fields: fields})
+	return response.token, repeatable(err)
 }
 
 // tokenKey avoids the first counter, which is often the busiest key. A write across regions leaves an extra record on its token's.
-func tokenKey(mutations []wireMutation) blob {
+func tokenKey(mutations []wireMutation) []byte {
 	if i := slices.IndexFunc(mutations, func(mutation wireMutation) bool { return mutation.Amount == nil }); i >= 0 {
 		return mutations[i].Key
 	}
@@ -74,17 +65,18 @@ func (p *tokenPool) put(template string) {
 func (p *tokenPool) take() (template string) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
+	p.hasWritten = true
 	if last := len(p.spares) - 1; p.hasYoungerThan(spareTokenAgeMax) {
 		template, p.spares = p.spares[last].template, p.spares[:last]
 	}
 	return template
 }
 
-// isLow reports whether a write that follows a read may find no spare token.
-func (p *tokenPool) isLow() bool {
+// isLow reports whether the response to a read should bring a token, because a write that follows may find none.
+func (p *tokenPool) isLow(inTxn bool) bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	return !p.hasYoungerThan(spareTokenAgeMax / 4)
+	return (inTxn || p.hasWritten) && !p.hasYoungerThan(spareTokenAgeMax/2)
 }
 
 func (p *tokenPool) clear() {

@@ -3,14 +3,9 @@ package ferrite
 // Tests how a call divides its time. They run on the simulated clock of testing/synctest.
 
 import (
-	"bufio"
 	"context"
 	"errors"
-	"fmt"
-	"io"
 	"net"
-	"net/http"
-	"path"
 	"strings"
 	"sync/atomic"
 	"testing"
@@ -19,40 +14,39 @@ import (
 )
 
 const (
-	committedBody    = `{"outcome": "committed", "commit_ts": "7"}`
+	committedBody    = `{"outcome": "committed", "commit_ts": 7}`
 	tokenBody        = `{"token": "t1"}`
 	undeterminedBody = `{"error": {"code": "undetermined", "message": "the outcome is unknown", "retryable": false, "token": "t1"}}`
 )
 
 // A slowLink carries at most 100 KB per second.
-type slowLink struct{ io.Reader }
+type slowLink struct{ net.Conn }
 
 func (link slowLink) Read(buffer []byte) (int, error) {
 	time.Sleep(10 * time.Millisecond)
-	return link.Reader.Read(buffer[:min(len(buffer), 1000)])
+	return link.Conn.Read(buffer[:min(len(buffer), 1000)])
 }
 
 // A node returns the body of its response.
 type node func(route string, timeout time.Duration) string
 
-func (n node) serve(connection net.Conn) {
-	defer connection.Close()
-	request, err := http.ReadRequest(bufio.NewReader(slowLink{connection}))
-	if err == nil {
-		_, err = io.Copy(io.Discard, request.Body)
-	}
-	if err != nil {
-		return
-	}
-	timeout, _ := time.ParseDuration(request.URL.Query().Get("timeout_ms") + "ms")
-	status, body := http.StatusOK, tokenBody
-	if route := path.Base(request.URL.Path); route != "token" {
-		body = n(route, timeout)
+func (n node) handle(request *Arrival) {
+	body := tokenBody
+	if request.Name != "token" {
+		body = n(request.Name, request.Timeout)
 	}
 	if strings.HasPrefix(body, `{"error"`) {
-		status = http.StatusServiceUnavailable
+		request.Send(Answer(frameError, body))
+	} else {
+		request.Send(Answer(frameLast, body))
 	}
-	_, _ = io.Copy(connection, slowLink{strings.NewReader(fmt.Sprintf("HTTP/1.0 %d\r\n\r\n%s", status, body))})
+}
+
+// link returns the client's end of a connection to a node.
+func link(handle func(*Arrival)) net.Conn {
+	near, far := net.Pipe()
+	go Serve(slowLink{far}, handle)
+	return slowLink{near}
 }
 
 // simulate returns the error of a call with the default timeout.
@@ -62,10 +56,8 @@ func simulate(t *testing.T, call func(context.Context, *DB) error, n node) (err 
 		if invalid != nil {
 			t.Fatal(invalid)
 		}
-		db.transport.http.DialContext = func(context.Context, string, string) (net.Conn, error) {
-			near, far := net.Pipe()
-			go n.serve(far)
-			return near, nil
+		db.transport.dial = func(context.Context, string, string) (net.Conn, error) {
+			return link(n.handle), nil
 		}
 		err = call(t.Context(), db)
 		// The node must finish the requests that the client has abandoned.
@@ -88,7 +80,7 @@ func TestTransferCanTakeLongerThanTheTimeout(t *testing.T) {
 	put := func(ctx context.Context, db *DB) error { return db.Put(ctx, []byte("a"), []byte(value)) }
 	upload := simulate(t, put, func(string, time.Duration) string { return committedBody })
 	download := simulate(t, getKey, func(string, time.Duration) string {
-		return `{"ts": "7", "entry": {"value": "` + value + `"}}`
+		return `{"ts": 7, "entry": {"value": "` + value + `"}}`
 	})
 	if err := errors.Join(upload, download); err != nil {
 		t.Fatal(err)
@@ -101,7 +93,7 @@ func TestSilentNodeLeavesTimeForAnother(t *testing.T) {
 		if requests.Add(1) == 1 {
 			time.Sleep(time.Minute)
 		}
-		return `{"ts": "7", "entry": {}}`
+		return `{"ts": 7, "entry": {}}`
 	})
 	if err != nil {
 		t.Fatal(err)
@@ -153,20 +145,20 @@ func TestClientAndItsWatchReturnToTheirFirstEndpoint(t *testing.T) {
 		}
 		home, recovery := db.transport.endpoints[db.transport.position.home], time.Now().Add(time.Minute)
 		var isWatchAtHome atomic.Bool
-		db.transport.http.DialContext = func(_ context.Context, _, address string) (net.Conn, error) {
+		db.transport.dial = func(_ context.Context, _, address string) (net.Conn, error) {
 			if address == home && time.Now().Before(recovery) {
 				return nil, errors.New("connection refused")
 			}
-			near, far := net.Pipe()
-			go node(func(route string, _ time.Duration) string {
-				if route != "watch" {
-					return `{"ts": "7"}`
+			return link(func(request *Arrival) {
+				if request.Name != "watch" {
+					request.Send(Answer(frameLast, `{"ts": 7}`))
+					return
 				}
 				isWatchAtHome.Store(address == home)
-				// The slow link needs 100 seconds for this.
-				return "event: changes\ndata: {\"checkpoint\": \"7\"}\n\n" + strings.Repeat(strings.Repeat(":", 9998)+"\n\n", 1000)
-			}).serve(far)
-			return near, nil
+				for request.Send(Frame{framePart, []byte{0}}); sleep(request, time.Second); {
+					request.Send(Answer(framePart, `{"checkpoint": "7"}`))
+				}
+			}), nil
 		}
 		if _, err := db.Watch(t.Context(), Range{}, WatchOptions{}); err != nil || isWatchAtHome.Load() {
 			t.Errorf("the watch did not start on another endpoint: %v", err)
@@ -176,5 +168,25 @@ func TestClientAndItsWatchReturnToTheirFirstEndpoint(t *testing.T) {
 		}
 		_ = db.Close()
 		time.Sleep(time.Hour)
+	})
+}
+
+func TestIdleConnectionEndsAndBrokenOneIsNoticed(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var links []net.Conn
+		transport := newTransport([]string{"node:1"}, "", defaultTimeout, func(context.Context, string, string) (net.Conn, error) {
+			links = append(links, link(node(func(string, time.Duration) string { return `{"ts": 7}` }).handle))
+			return links[len(links)-1], nil
+		})
+		for i, pause := range []time.Duration{idleMax / 2, idleMax / 2, idleMax / 2, 2 * idleMax, 0, time.Hour} {
+			if i == 5 {
+				_ = links[1].Close()
+				synctest.Wait()
+			}
+			if _, err := transport.call(t.Context(), timestampRequest); err != nil || len(links) != max(1, i-2) {
+				t.Fatalf("call %d has left %d connections: %v", i, len(links), err)
+			}
+			time.Sleep(pause)
+		}
 	})
 }

@@ -18,8 +18,6 @@ import (
 // after that, reads fail with [ErrClosed], and writes panic.
 type Txn struct {
 	snapshot *Snapshot
-	// seat is nil outside a run.
-	seat *seat
 
 	mu        sync.Mutex
 	ended     bool
@@ -34,7 +32,8 @@ type Txn struct {
 
 // scanned is the progress of all scans of one range in one direction.
 type scanned struct {
-	subject string
+	whole     Range
+	isReverse bool
 	// reached is the part on which the transaction depends.
 	reached Range
 	// unhidden leaves out the first stored entries if the transaction has overwritten them, so that no scan reads them again.
@@ -44,14 +43,6 @@ type scanned struct {
 type scanID struct {
 	start, end string
 	reverse    bool
-}
-
-// subject is where the scan begins. That of a reverse scan starts with the range's start too, for which the client has a grant.
-func (id scanID) subject() string {
-	if id.reverse {
-		return id.start + "\x00" + id.end
-	}
-	return id.start
 }
 
 // Begin returns a transaction that you commit yourself, without retries. It reads the data at the moment of its first read.
@@ -66,7 +57,7 @@ func (db *DB) Begin() *Txn {
 
 // Commit ends a transaction from [DB.Begin]. It returns the commit timestamp, which is 0 if there were no writes or guards.
 func (t *Txn) Commit(ctx context.Context) (uint64, error) {
-	if t.seat != nil {
+	if t.snapshot.run != nil {
 		return 0, newError(ErrConfiguration, "Run commits its transaction itself: return nil from the function instead")
 	}
 	return t.commit(ctx)
@@ -110,7 +101,6 @@ func (t *Txn) BatchGet(ctx context.Context, keys ...[]byte) ([]Entry, error) {
 	if err != nil {
 		return nil, err
 	}
-	t.seat.beforeRead(ctx, unwritten...)
 	entries, err := t.snapshot.BatchGet(ctx, unwritten...)
 	err = t.afterRead(err, func() {
 		for _, key := range unwritten {
@@ -133,9 +123,8 @@ func (t *Txn) Scan(ctx context.Context, keys Range, options ...ScanOption) iter.
 		if keys.isEmpty() || all.limit <= 0 {
 			return
 		}
-		whole, left := Range{newBlob(keys.Start), newBlob(keys.End)}, all.limit
+		whole, left := keys.clone(), all.limit
 		id := scanID{string(keys.Start), string(keys.End), all.reverse}
-		t.seat.beforeRead(ctx, []byte(id.subject()))
 		for entry, err := range t.merge(ctx, id, whole, all) {
 			part := Range{whole.Start, Key(entry.Key).End}
 			if all.reverse {
@@ -159,7 +148,7 @@ func (t *Txn) Scan(ctx context.Context, keys Range, options ...ScanOption) iter.
 func (t *Txn) reach(id scanID, whole, part Range) {
 	scan := t.scansByID[id]
 	if scan == nil {
-		scan = &scanned{subject: id.subject(), reached: part, unhidden: whole}
+		scan = &scanned{whole: whole, isReverse: id.reverse, reached: part, unhidden: whole}
 		t.scans, t.scansByID[id] = append(t.scans, scan), scan
 	}
 	if bytes.Compare(part.Start, scan.reached.Start) < 0 || len(scan.reached.End) > 0 && part.Contains(scan.reached.End) {
@@ -208,18 +197,16 @@ func (t *Txn) commit(ctx context.Context) (uint64, error) {
 	if err := t.whileOpen(func() { t.ended = true }); err != nil || len(t.writes)+len(t.guards) == 0 {
 		return 0, err
 	}
-	request := writeRequest{Checks: t.guards, Mutations: t.writesIn(Range{})}
-	request.Reads = mapped(t.scans, func(scan *scanned) span { return scan.reached.span() })
+	request := writeRequest{checks: t.guards, mutations: t.writesIn(Range{}), ts: t.snapshot.ts.Load()}
+	request.reads = mapped(t.scans, func(scan *scanned) wireRead { return wireRead{scan: scan} })
 	for key := range t.readKeys {
-		request.Reads = append(request.Reads, span{Key: newBlob([]byte(key))})
+		request.reads = append(request.reads, wireRead{key: []byte(key)})
 	}
-	if len(request.Reads) > 0 {
-		request.TS = t.snapshot.ts.Load()
-	}
-	if len(request.Reads) > 0 && len(request.Mutations) > 0 {
-		request.Hold = t.seat.takeHold()
-	}
+	t.snapshot.run.join(&request)
 	applied, err := t.snapshot.db.write(ctx, request)
+	if request.run != nil {
+		request.run.onCommit(err)
+	}
 	if failed := asKind(err, ErrCheckFailed); failed != nil {
 		return 0, leaseLost(failed.Key)
 	}
@@ -263,7 +250,7 @@ func (t *Txn) merge(ctx context.Context, id scanID, keys Range, options scanOpti
 			return write.Value == nil || yield(write.entry(options.keysOnly), nil)
 		}
 		// Each write can hide one stored entry.
-		options.limit = min(options.limit, math.MaxInt-len(own)) + len(own)
+		options.limit = min(options.limit, math.MaxInt64-int64(len(own))) + int64(len(own))
 		for stored, err := range readFunc(t.snapshot.read).scan(ctx, unhidden, options) {
 			if err != nil {
 				yield(Entry{}, err)
@@ -336,7 +323,7 @@ func (t *Txn) mustBeOpen(action func()) {
 
 // entry returns a copy of an uncommitted put.
 func (m wireMutation) entry(keysOnly bool) Entry {
-	entry := Entry{Key: newBlob(m.Key), Value: blob{}}
+	entry := Entry{Key: newBlob(m.Key), Value: []byte{}}
 	if !keysOnly {
 		entry.Value = newBlob(m.Value)
 	}

@@ -1,23 +1,20 @@
 package ferrite
 
-// Watches. A goroutine reads the server-sent events, and after a failure resumes at any entry port.
+// Watches. A goroutine reads the stream, and after a failure resumes at any entry port.
 
 import (
-	"bufio"
 	"bytes"
 	"cmp"
 	"context"
-	"encoding/json"
 	"errors"
-	"io"
 	"iter"
 	"slices"
 	"sync/atomic"
 	"time"
 )
 
-// silenceMax is three of the intervals in which the server sends at least a comment.
-const silenceMax = 15 * time.Second
+// watchWindowBytes is how far a watch reads ahead of its program.
+const watchWindowBytes = 512 << 10
 
 // A ChangeKind says what a [Change] did.
 type ChangeKind string
@@ -84,13 +81,12 @@ type Watch struct {
 type follower struct {
 	*Watch
 	transport *transport
-	// request resumes the watch.
-	request watchRequest
+	keys      Range
+	// options resume the watch.
+	options WatchOptions
 	// snapshotFrom is the first key whose initial value has not been delivered.
 	snapshotFrom []byte
-	// isAtCheckpoint is true if the last batch had no changes above its checkpoint.
-	isAtCheckpoint bool
-	pause          backoff
+	pause        backoff
 }
 
 // Watch starts to watch a range. It continues through failures until ctx ends or [Watch.Close] is called.
@@ -109,15 +105,7 @@ func (db *DB) Watch(ctx context.Context, keys Range, options WatchOptions) (_ *W
 	} else {
 		watch.checkpoint.Store(&options.After)
 	}
-	f := &follower{Watch: watch, transport: db.transport, request: watchRequest{
-		span:              keys.span(),
-		After:             options.After,
-		Snapshot:          options.Snapshot,
-		OldValues:         options.OldValues,
-		ProgressMs:        options.Progress.Milliseconds(),
-		SplitTransactions: options.SplitTransactions,
-		SkipErased:        options.SkipErased,
-	}}
+	f := &follower{Watch: watch, transport: db.transport, keys: keys.clone(), options: options}
 	first, err := f.connect()
 	if err != nil {
 		watch.end(err)
@@ -164,7 +152,7 @@ func (w *Watch) Close() {
 }
 
 // follow returns the error that ends the watch.
-func (f *follower) follow(events *stream) error {
+func (f *follower) follow(events *exchange) error {
 	err := f.forward(events)
 	for errors.Is(err, ErrUnavailable) && f.pause.wait(f.lifetime) {
 		if events, err = f.connect(); err == nil {
@@ -174,113 +162,51 @@ func (f *follower) follow(events *stream) error {
 	return err
 }
 
-func (f *follower) connect() (events *stream, err error) {
-	err = f.transport.retry(f.lifetime, func(call context.Context) (err error) {
-		events, err = openStream(f.lifetime, f.transport.exchange(), halfOfRest(call), f.request)
+func (f *follower) connect() (events *exchange, err error) {
+	err = f.transport.retry(f.lifetime, func(call context.Context) error {
+		events = f.transport.exchange()
+		_, err := events.begin(f.lifetime, halfOfRest(call), watchRequest(f.keys, f.options))
 		return repeatable(err)
 	})
 	return events, err
 }
 
-// forward delivers the batches of one connection, until that fails. An event counts only once its empty line has arrived.
-func (f *follower) forward(events *stream) error {
+// forward delivers the batches of one stream, until that fails.
+func (f *follower) forward(events *exchange) error {
 	defer events.close()
-	lines := bufio.NewScanner(events)
-	lines.Buffer(nil, responseBytesMax)
-	var name string
-	var data []byte
-	for lines.Scan() {
-		switch field, value, _ := bytes.Cut(lines.Bytes(), []byte(":")); {
-		case string(field) == "event":
-			name = string(bytes.TrimSpace(value))
-		case string(field) == "data":
-			data = bytes.Clone(value)
-		case len(lines.Bytes()) == 0:
-			if err := f.onEvent(name, data); err != nil {
-				return events.ended(err)
-			}
-			// A part of a snapshot or of a split transaction would be sent again.
-			if f.isAtCheckpoint && events.exchange.isLeftBehind() {
-				return newError(ErrUnavailable, "the watch follows its client to another endpoint")
-			}
-			name, data = "", nil
+	for {
+		event, err := events.next(f.lifetime, 0, watchWindowBytes)
+		if f.lifetime.Err() != nil {
+			return context.Cause(f.lifetime)
+		}
+		if err != nil {
+			return err
+		}
+		f.deliver(event.batch)
+		// A part of a snapshot or of a split transaction would be sent again.
+		if position := event.batch.Checkpoint.TS; position != 0 && event.newestTS <= position && events.isLeftBehind() {
+			return newError(ErrUnavailable, "the watch follows its client to another endpoint")
 		}
 	}
-	if errors.Is(lines.Err(), bufio.ErrTooLong) {
-		return newError(ErrRefused, "a batch of the watch exceeds %d bytes", responseBytesMax)
-	}
-	return events.ended(newError(ErrUnavailable, "the watch was interrupted"))
 }
 
-func (f *follower) onEvent(name string, data []byte) *Error {
-	var batch wireBatch
-	switch {
-	case name == "error":
-		return cmp.Or(decodeError(data), newError(ErrRefused, "the watch has ended with an invalid error"))
-	case name != "changes":
-		return nil
-	case json.Unmarshal(data, &batch) != nil:
-		return newError(ErrRefused, "the watch has received an invalid batch")
-	}
-	isAhead := func(change wireChange) bool { return change.CommitTS > batch.Checkpoint.TS }
-	f.isAtCheckpoint = batch.Checkpoint.TS != 0 && !slices.ContainsFunc(batch.Changes, isAhead)
+func (f *follower) deliver(batch ChangeBatch) {
 	if batch.Snapshot {
-		// Initial values come in key order, and a new connection repeats them.
-		isDelivered := func(change wireChange) bool { return bytes.Compare(change.Key, f.snapshotFrom) < 0 }
+		// Initial values come in key order, and a new stream repeats them.
+		isDelivered := func(change Change) bool { return bytes.Compare(change.Key, f.snapshotFrom) < 0 }
 		batch.Changes = slices.DeleteFunc(batch.Changes, isDelivered)
 		if count := len(batch.Changes); count > 0 {
 			f.snapshotFrom = Key(batch.Changes[count-1].Key).End
 		}
 	}
-	if len(batch.Changes) == 0 && batch.Checkpoint.TS <= f.request.After.TS && !batch.Snapshot {
-		return nil
+	if len(batch.Changes) == 0 && batch.Checkpoint.TS <= f.options.After.TS && !batch.Snapshot {
+		return
 	}
 	if batch.Checkpoint.TS != 0 {
-		f.request.After, f.request.Snapshot, f.pause = batch.Checkpoint, false, backoff{}
+		f.options.After, f.options.Snapshot, f.pause = batch.Checkpoint, false, backoff{}
 	}
 	select {
-	case f.batches <- ChangeBatch{mapped(batch.Changes, wireChange.change), batch.Checkpoint, batch.Snapshot}:
+	case f.batches <- batch:
 	case <-f.lifetime.Done():
 	}
-	return nil
-}
-
-// A stream is the response to a watch. It fails when a read gets nothing for too long, but not when the program reads slowly.
-type stream struct {
-	exchange exchange
-	ctx      context.Context
-	cancel   context.CancelCauseFunc
-	silence  *time.Timer
-	body     io.ReadCloser
-}
-
-func openStream(ctx context.Context, x exchange, limit limits, request watchRequest) (_ *stream, err error) {
-	s := &stream{exchange: x}
-	s.ctx, s.cancel = context.WithCancelCause(ctx)
-	s.silence = time.AfterFunc(limit.silence, func() { s.cancel(errSilent) })
-	defer s.silence.Stop()
-	if s.body, err = x.open(s.ctx, limit, "watch", request, func() {}); err != nil {
-		s.cancel(nil)
-		return nil, err
-	}
-	return s, nil
-}
-
-func (s *stream) Read(buffer []byte) (int, error) {
-	s.silence.Reset(silenceMax)
-	defer s.silence.Stop()
-	return s.body.Read(buffer)
-}
-
-// ended moves to the next endpoint if the watch can resume after err.
-func (s *stream) ended(err *Error) error {
-	if err.Kind == ErrUnavailable {
-		return s.exchange.fail(s.ctx, err)
-	}
-	return err
-}
-
-func (s *stream) close() {
-	s.cancel(nil)
-	_ = s.body.Close()
 }

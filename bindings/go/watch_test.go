@@ -1,11 +1,9 @@
 package ferrite_test
 
 import (
-	"bufio"
 	"bytes"
 	"context"
 	"fmt"
-	"net/http"
 	"strings"
 	"sync/atomic"
 	"testing"
@@ -22,7 +20,7 @@ func TestWatchResumesWithoutGapsOrDuplicates(t *testing.T) {
 	var connections atomic.Int32
 	db := open(t, proxy(t, server, func(m *message) {
 		switch {
-		case m.route != "watch":
+		case m.Name != "watch":
 			m.forward()
 		case connections.Add(1) == 2:
 			forwardEvents(m, 2)
@@ -55,8 +53,8 @@ func TestWatchEndsWithItsContextOrAPermanentError(t *testing.T) {
 	is(t, errorOf(watch.Next(t.Context())), context.Canceled)
 
 	db := open(t, proxy(t, server, func(m *message) {
-		m.answer(http.StatusOK, ":\n\nevent: new\ndata: 1\n\nevent: error\n"+
-			`data: {"error": {"code": "too_old", "retryable": false}}`+"\n\n")
+		begun, unknown := ferrite.Frame{Kind: ferrite.FramePart, Payload: []byte{0}}, ferrite.Answer(ferrite.FramePart, `{"new": 1}`)
+		m.answer(begun, unknown, failure(`{"code": "too_old", "retryable": false}`))
 	}))
 	watch = must(db.Watch(t.Context(), ferrite.Range{}, ferrite.WatchOptions{After: ferrite.Checkpoint{TS: 1}}))
 	is(t, errorOf(watch.Next(t.Context())), ferrite.ErrTooOld)
@@ -75,18 +73,31 @@ func TestWatchRejectsTheCheckpointOfAnotherCluster(t *testing.T) {
 
 // forwardEvents passes on count events with changes, and half of the next.
 func forwardEvents(m *message, count int) {
-	response := m.open(m.ctx)
-	defer response.Body.Close()
-	for lines := bufio.NewReader(response.Body); count >= 0; {
-		line, err := lines.ReadBytes('\n')
-		if bytes.Contains(line, []byte(`"key"`)) {
+	for frame := range m.stream {
+		if bytes.Contains(frame.Payload, []byte("key")) {
 			if count--; count < 0 {
-				line = line[:len(line)/2]
+				m.SendHalf(frame)
+				return
 			}
 		}
-		_, _ = m.Write(line)
-		if err != nil || http.NewResponseController(m.ResponseWriter).Flush() != nil {
-			return
+		m.Send(frame)
+	}
+}
+
+func TestWatchThatIsNotReadDelaysNoOther(t *testing.T) {
+	t.Parallel()
+	db, ctx := ferritetest.Start(t).Open(t), t.Context()
+	unread, read := must(db.Watch(ctx, ferrite.Range{}, ferrite.WatchOptions{})), must(db.Watch(ctx, ferrite.Range{}, ferrite.WatchOptions{}))
+	const puts = 12
+	for i := range puts {
+		is(t, db.Put(ctx, fmt.Append(nil, i), make([]byte, 1<<20)), nil)
+	}
+	for _, watch := range []*ferrite.Watch{read, unread} {
+		for seen := 0; seen < puts; {
+			for _, change := range must(watch.Next(ctx)).Changes {
+				equal(t, string(change.Key), fmt.Sprint(seen))
+				seen++
+			}
 		}
 	}
 }

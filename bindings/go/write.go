@@ -12,6 +12,8 @@ import (
 	"fmt"
 	"slices"
 	"strconv"
+
+	"ferrite/internal/msgpack"
 )
 
 // An Outcome is the final state of a write that was undetermined.
@@ -36,13 +38,13 @@ func (db *DB) write(ctx context.Context, request writeRequest) (applied Applied,
 	}
 	t := db.transport
 	err = t.retry(ctx, func(call context.Context) (err error) {
-		if len(request.Mutations) == 0 {
+		if len(request.mutations) == 0 {
 			applied, err = t.send(call, halfOfRest(call), request)
 			return repeatable(err)
 		}
 		applied, err = t.sendIdentified(call, request)
 		// A hold serves one attempt.
-		request.Hold = ""
+		request.hold = ""
 		if errors.Is(err, ErrTooOld) {
 			// A break in history, such as a restore, may have outdated the spare tokens.
 			t.tokens.clear()
@@ -51,7 +53,7 @@ func (db *DB) write(ctx context.Context, request writeRequest) (applied Applied,
 		if doubt := asKind(err, ErrUndetermined); doubt != nil {
 			applied, err = db.settle(ctx, request, doubt)
 		}
-		if errors.Is(err, ErrConflict) && len(request.Reads) == 0 {
+		if errors.Is(err, ErrConflict) && len(request.reads) == 0 {
 			return repeatable(err)
 		}
 		return err
@@ -61,24 +63,23 @@ func (db *DB) write(ctx context.Context, request writeRequest) (applied Applied,
 
 // sendIdentified makes one attempt. If that is undetermined, its error has a token.
 func (t *transport) sendIdentified(ctx context.Context, request writeRequest) (applied Applied, err error) {
-	if request.Hold == "" {
-		if request.Token, err = t.token(ctx, request.Mutations); err != nil {
+	if request.hold == "" {
+		if request.token, err = t.token(ctx, request.mutations); err != nil {
 			return Applied{}, err
 		}
 	}
-	applied, err = t.send(ctx, halfOfRest(ctx).extended(request.bytes()), request)
+	applied, err = t.send(ctx, halfOfRest(ctx).atLeast(request.run.patience()).extended(request.bytes()), request)
 	if doubt := asKind(err, ErrUndetermined); doubt != nil {
-		doubt.Token = cmp.Or(request.Hold, request.Token)
+		doubt.Token = cmp.Or(request.hold, request.token)
 	}
 	return applied, err
 }
 
 // send makes one attempt.
 func (t *transport) send(ctx context.Context, limit limits, request writeRequest) (Applied, error) {
-	var response writeResponse
-	err := t.post(ctx, limit, request.route(), request, &response)
-	if failed := asKind(err, ErrCheckFailed); failed != nil && uint(failed.Check) < uint(len(request.Checks)) {
-		check := request.Checks[failed.Check]
+	response, err := t.exchange().post(ctx, limit, request.request())
+	if failed := asKind(err, ErrCheckFailed); failed != nil && uint(failed.Check) < uint(len(request.checks)) {
+		check := request.checks[failed.Check]
 		failed.Key = newBlob(check.Key)
 		if recordHead.Match(check.Value) {
 			failed.also, failed.Reason = ErrLeaseLost, "guard_failed"
@@ -87,15 +88,10 @@ func (t *transport) send(ctx context.Context, limit limits, request writeRequest
 	if err != nil {
 		return Applied{}, err
 	}
-	applied := Applied{CommitTS: response.CommitTS}
-	for _, digits := range response.Counters {
-		counter, invalid := digits.Int64()
-		applied.Counters, err = append(applied.Counters, counter), cmp.Or(err, invalid)
-	}
-	if err != nil || applied.CommitTS == 0 {
+	if response.commitTS == 0 {
 		return Applied{}, newError(ErrUndetermined, "the response is not that of an entry port")
 	}
-	return applied, nil
+	return Applied{CommitTS: response.commitTS, Counters: response.counters}, nil
 }
 
 // settle returns the result of an undetermined attempt, or ErrUnavailable if that is rolled back.
@@ -110,7 +106,7 @@ func (db *DB) settle(ctx context.Context, request writeRequest, doubt *Error) (A
 	if !outcome.Committed {
 		return Applied{}, newError(ErrUnavailable, "the write was rolled back after its attempt had ended with %q", doubt.Message)
 	}
-	counters, err := readCounters(ctx, db.SnapshotAt(outcome.CommitTS), request.Mutations)
+	counters, err := readCounters(ctx, db.SnapshotAt(outcome.CommitTS), request.mutations)
 	if err != nil {
 		// Every other kind would tell the caller that nothing was written.
 		doubt.Message = fmt.Sprintf("the batch is committed, but its counters are unknown: %v", err)
@@ -144,15 +140,12 @@ func readCounters(ctx context.Context, committed *Snapshot, mutations []wireMuta
 }
 
 func (t *transport) outcome(ctx context.Context, token string) (Outcome, error) {
-	var response struct {
-		Outcome  string `json:"outcome"`
-		CommitTS uint64 `json:"commit_ts,string"`
-	}
-	if err := t.call(ctx, "outcome", map[string]string{"token": token}, &response); err != nil {
+	response, err := t.call(ctx, request{name: "outcome", fields: func(e *msgpack.Encoder) { e.Field("token").String(token) }})
+	if err != nil {
 		return Outcome{}, err
 	}
-	if response.Outcome != "committed" && response.Outcome != "rolled_back" {
+	if response.outcome != "committed" && response.outcome != "rolled_back" {
 		return Outcome{}, newError(ErrTooOld, "the record of the write is gone: read the keys to find out")
 	}
-	return Outcome{Committed: response.Outcome == "committed", CommitTS: response.CommitTS}, nil
+	return Outcome{Committed: response.outcome == "committed", CommitTS: response.commitTS}, nil
 }

@@ -4,7 +4,7 @@ import (
 	"bytes"
 	"context"
 	"errors"
-	"net/http"
+	"strings"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -54,14 +54,14 @@ func TestOutcomeDecidesWhetherAWriteIsRepeated(t *testing.T) {
 		var writes atomic.Int32
 		db := open(t, proxy(t, &ferritetest.Server{}, func(m *message) {
 			switch {
-			case m.route == "token":
-				m.answer(http.StatusOK, `{"token": "t1"}`)
-			case m.route == "outcome" && m.has("t1"):
-				m.answer(http.StatusOK, `{"outcome": "`+outcome+`", "commit_ts": "7"}`)
+			case m.Name == "token":
+				m.answer(success(`{"token": "t1"}`))
+			case m.Name == "outcome" && m.has("t1"):
+				m.answer(success(`{"outcome": "` + outcome + `", "commit_ts": 7}`))
 			case writes.Add(1) == 1:
-				m.answer(http.StatusGatewayTimeout, `{"error": {"code": "undetermined", "retryable": false, "token": "t1"}}`)
+				m.answer(failure(`{"code": "undetermined", "retryable": false, "token": "t1"}`))
 			default:
-				m.answer(http.StatusOK, `{"commit_ts": "8", "counters": []}`)
+				m.answer(success(`{"commit_ts": 8, "counters": []}`))
 			}
 		}))
 		is(t, db.Delete(t.Context(), []byte("a")), want.err)
@@ -69,22 +69,24 @@ func TestOutcomeDecidesWhetherAWriteIsRepeated(t *testing.T) {
 	}
 }
 
-func TestTokensComeWithResponses(t *testing.T) {
+func TestEachCallTakesOneRequest(t *testing.T) {
 	t.Parallel()
-	server, ctx := ferritetest.Start(t), t.Context()
-	var fetched atomic.Int32
+	server, ctx, key := ferritetest.Start(t), t.Context(), []byte("q/0")
+	names := make(chan string, 100)
 	db := open(t, proxy(t, server, func(m *message) {
-		if m.route == "token" {
-			fetched.Add(1)
-		}
+		names <- m.Name
 		m.forward()
 	}))
-	for range 10 {
-		must(db.Apply(ctx, nil, ferrite.Add([]byte("n"), 1)))
+	is(t, db.Put(ctx, key, []byte("0")), nil)
+	must(db.Apply(ctx, nil, ferrite.Add(key, 1)))
+	is(t, db.Run(ctx, func(txn *ferrite.Txn) error { return errorOf(incrementKey(ctx, txn)) }), nil)
+	equal(t, pairs(db.Scan(ctx, ferrite.Range{})), []string{"q/0=2"})
+	is(t, must(db.Lock(ctx, lockKey, ferrite.LockOptions{TTL: time.Hour})).Release(ctx), nil)
+	is(t, db.Delete(ctx, key), nil)
+	for name := range strings.FieldsSeq("token apply  apply  get commit  scan-all  await-lock apply apply  apply") {
+		equal(t, <-names, name)
 	}
-	equal(t, pairs(db.Scan(ctx, ferrite.Range{})), []string{"n=10"})
-	// A spare token expires if this machine pauses.
-	equal(t, fetched.Load() < 10, true)
+	equal(t, len(names), 0)
 }
 
 func TestTokenFromBeforeARestoreIsReplaced(t *testing.T) {
@@ -93,7 +95,7 @@ func TestTokenFromBeforeARestoreIsReplaced(t *testing.T) {
 	var writes atomic.Int32
 	db := open(t, proxy(t, server, func(m *message) {
 		if m.isWrite() && writes.Add(1) == 1 {
-			m.answer(http.StatusGone, `{"error": {"code": "too_old", "retryable": false}}`)
+			m.answer(failure(`{"code": "too_old", "retryable": false}`))
 			return
 		}
 		m.forward()
@@ -120,12 +122,12 @@ func TestCallsMoveToAnotherEndpoint(t *testing.T) {
 		return addresses
 	}
 	cutOff := func(m *message) {
-		m.answer(http.StatusServiceUnavailable, `{"error": {"code": "unavailable", "retryable": true}}`)
+		m.answer(failure(`{"code": "unavailable", "retryable": true}`))
 	}
 	is(t, open(t, endpoints(cutOff)...).Put(t.Context(), []byte("a"), nil), nil)
 	is(t, errorOf(open(t, endpoints(func(*message) {})...).Get(t.Context(), []byte("a"))), nil)
 
-	hung := open(t, proxy(t, server, func(m *message) { <-m.ctx.Done() }))
+	hung := open(t, proxy(t, server, func(m *message) { <-m.Done() }))
 	ctx, cancel := context.WithTimeout(t.Context(), 50*time.Millisecond)
 	defer cancel()
 	err := errorOf(hung.Get(ctx, []byte("a")))
