@@ -363,6 +363,21 @@ void ferrite_call_cancel(const struct ferrite_call *call);
 // `call` must be NULL or not freed yet.
 struct ferrite_result *ferrite_call_wait(struct ferrite_call *call);
 
+// Like `ferrite_call_wait`, but returns NULL instead of blocking.
+//
+// # Safety
+// `call` must be NULL or not freed yet.
+struct ferrite_result *ferrite_call_poll(struct ferrite_call *call);
+
+// Gives a callback to a call that was started without one. Returns false if `done` is NULL, the result was already taken, or
+// the call has a callback.
+//
+// # Safety
+// `call` must be NULL or not freed yet. `done` must be sound to call with `user`.
+bool ferrite_call_notify(struct ferrite_call *call,
+                         ferrite_done done,
+                         void *user);
+
 // Returns true on a library thread, where callbacks run. Such a thread must not wait for a call.
 bool ferrite_is_library_thread(void);
 

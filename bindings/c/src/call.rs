@@ -2,6 +2,7 @@
 
 use std::ffi::c_void;
 use std::panic::AssertUnwindSafe;
+use std::sync::{Mutex, MutexGuard};
 
 use binding::{Attended, Call, Outcome};
 
@@ -16,7 +17,13 @@ pub type Done = Option<unsafe extern "C" fn(user: *mut c_void, result: *mut Resu
 pub struct CallHandle {
     call: Call,
     /// The pending result of a call that has no callback.
-    result: Option<Attended>,
+    result: Mutex<Option<Attended>>,
+}
+
+impl CallHandle {
+    fn result(&self) -> MutexGuard<'_, Option<Attended>> {
+        self.result.lock().expect("the lock is not poisoned")
+    }
 }
 
 /// The opaque pointer that is passed to the callback.
@@ -45,6 +52,7 @@ where
     let user = User(user);
     let publish = |started, result| {
         if !call.is_null() {
+            let result = Mutex::new(result);
             // SAFETY: the caller guarantees that a non-null `call` is writable.
             unsafe { *call = boxed(CallHandle { call: started, result }) };
         }
@@ -98,9 +106,46 @@ pub unsafe extern "C" fn ferrite_call_cancel(call: *const CallHandle) {
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ferrite_call_wait(call: *mut CallHandle) -> *mut ResultHandle {
     // SAFETY: guaranteed by the caller.
-    let result = unsafe { call.as_mut() }.and_then(|call| call.result.take());
+    let result = unsafe { call.as_ref() }.and_then(|call| call.result().take());
     let Some(result) = result else { return std::ptr::null_mut() };
     ResultHandle::boxed(result.wait())
+}
+
+/// Like `ferrite_call_wait`, but returns NULL instead of blocking.
+///
+/// # Safety
+/// `call` must be NULL or not freed yet.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn ferrite_call_poll(call: *mut CallHandle) -> *mut ResultHandle {
+    // SAFETY: guaranteed by the caller.
+    let Some(call) = (unsafe { call.as_ref() }) else {
+        return std::ptr::null_mut();
+    };
+    let mut result = call.result();
+    match result.take().map(Attended::try_take) {
+        Some(Ok(outcome)) => return ResultHandle::boxed(outcome),
+        Some(Err(pending)) => *result = Some(pending),
+        None => {}
+    }
+    std::ptr::null_mut()
+}
+
+/// Gives a callback to a call that was started without one. Returns false if `done` is NULL, the result was already taken, or
+/// the call has a callback.
+///
+/// # Safety
+/// `call` must be NULL or not freed yet. `done` must be sound to call with `user`.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn ferrite_call_notify(call: *mut CallHandle, done: Done, user: *mut c_void) -> bool {
+    // SAFETY: guaranteed by the caller.
+    let (Some(call), Some(done)) = (unsafe { call.as_ref() }, done) else {
+        return false;
+    };
+    let Some(result) = call.result().take() else { return false };
+    let user = User(user);
+    // SAFETY: guaranteed by the caller.
+    result.notify(move |outcome| unsafe { user.complete(done, outcome) });
+    true
 }
 
 /// Returns true on a library thread, where callbacks run. Such a thread must not wait for a call.

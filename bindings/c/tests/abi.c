@@ -201,6 +201,22 @@ static void callbacks_and_cancellation(ferrite_raw *raw) {
     }
     wait_until(&arrivals, 1100);
     CHECK(arrivals.cancelled > 0);
+
+    /* A call that was started without a callback can be polled, or get one later. */
+    ferrite_call *call = NULL;
+    ferrite_raw_get(raw, text("many"), NULL, NULL, &call);
+    CHECK(!ferrite_call_notify(call, NULL, NULL) && ferrite_call_notify(call, arrive, &arrivals));
+    CHECK(!ferrite_call_notify(call, arrive, &arrivals) && ferrite_call_poll(call) == NULL);
+    ferrite_call_free(call);
+    wait_until(&arrivals, 1101);
+    ferrite_raw_get(raw, text("many"), NULL, NULL, &call);
+    ferrite_result *polled = NULL;
+    while (polled == NULL) {
+        polled = ferrite_call_poll(call);
+    }
+    CHECK(ferrite_call_poll(call) == NULL && ferrite_call_wait(call) == NULL);
+    ferrite_call_free(call);
+    done(polled);
 }
 
 static ferrite_txn *begin(ferrite_txns *txns, const char *options) {

@@ -75,12 +75,16 @@ pub fn start(work: impl Future<Output = Outcome> + Send + 'static, done: impl Fn
     call
 }
 
-/// Starts a call whose outcome a thread will wait for.
+/// Starts a call whose outcome a thread will probably wait for. One that completes at once, such as a buffered write, involves no
+/// other thread.
 pub fn start_attended(work: impl Future<Output = Outcome> + Send + 'static) -> (Call, Attended) {
     let (sender, outcome) = oneshot::channel();
     // The receiver may have been dropped.
     let (call, run) = prepare(work, |outcome| drop(sender.send(outcome)));
-    spawn_attended(run);
+    let mut run = Box::pin(run);
+    if in_runtime(|| run.as_mut().now_or_never()).is_none() {
+        spawn_attended(run);
+    }
     (call, Attended(outcome))
 }
 
@@ -88,9 +92,23 @@ pub fn start_attended(work: impl Future<Output = Outcome> + Send + 'static) -> (
 pub struct Attended(oneshot::Receiver<Outcome>);
 
 impl Attended {
-    /// Blocks until the call completes. Fails on a library thread.
+    /// Returns the outcome if the call has completed.
+    pub fn try_take(mut self) -> Result<Outcome, Attended> {
+        self.0.try_recv().map_err(|_| self)
+    }
+
+    /// Blocks until the call completes. Fails on a library thread, unless it has.
     pub fn wait(self) -> Outcome {
-        wait(async { self.0.await.expect("every call ends") })
+        self.try_take().unwrap_or_else(|pending| wait(pending.outcome()))
+    }
+
+    /// Calls `done` with the outcome, as [`start`] does.
+    pub fn notify(self, done: impl FnOnce(Outcome) + Send + 'static) {
+        start(self.outcome(), done);
+    }
+
+    async fn outcome(self) -> Outcome {
+        self.0.await.expect("every call ends")
     }
 }
 
@@ -254,7 +272,7 @@ mod tests {
     fn waiting_on_library_thread_fails() {
         let (sender, receiver) = sync_channel(1);
         start(async { Ok(Reply::Done) }, move |_| {
-            let (_, attended) = start_attended(async { Ok(Reply::Done) });
+            let (_, attended) = start_attended(std::future::pending());
             sender.send(attended.wait()).expect("the receiver is alive");
         });
         let failure = receiver

@@ -53,15 +53,16 @@ struct destroyed {
     std::coroutine_handle<> coroutine;
 
     static void check() {
-        ferrite_done end = nullptr;
-        void* user = nullptr;
-        auto call = ferrite::call<ferrite::done>::begin(ferrite::detail::nothing, [&](ferrite_done done, void* state, ferrite_call**) {
-            end = done;
-            user = state;
-        });
+        // Nothing can listen on port 0, so the call continues until it is cancelled.
+        ferrite_call* pending = nullptr;
+        auto start = [&](ferrite_done done, void* state, ferrite_call** call) {
+            ferrite_open("127.0.0.1:0", "deadline=600s", done, state, call);
+            pending = *call;
+        };
+        auto call = ferrite::call<ferrite::done>::begin(ferrite::detail::nothing, start);
         auto wait = [](ferrite::call<ferrite::done> call) -> destroyed { (void)co_await call; };
         wait(std::move(call)).coroutine.destroy();
-        end(user, nullptr);
+        ferrite_call_cancel(pending);
     }
 };
 

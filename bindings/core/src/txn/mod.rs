@@ -11,7 +11,7 @@ use std::time::Duration;
 use base::Ts;
 use bytes::Bytes;
 use client::database::{Run, Snapshot};
-use client::{Applied, Check, CommitToken, Committed, Database, Isolation, KeyRange, Mutation, ReadFrom};
+use client::{Applied, Check, CommitToken, Committed, Database, Isolation, KeyRange, Mutation, Present, ReadFrom};
 use futures::{FutureExt, TryFutureExt};
 
 pub use self::transaction::Txn;
@@ -32,7 +32,9 @@ struct LazySnapshot {
     from: ReadFrom,
     /// The keys of a stale snapshot.
     stale: Option<KeyRange>,
-    /// Unset until the first read if no timestamp was given. The deadline then applies separately to the timestamp and the read.
+    /// Serves the reads of the leaders at a new timestamp, which the first one takes without a request to PD.
+    present: Option<Present>,
+    /// Serves all others. Without a timestamp, the first read sets it, and the deadline applies to that step separately.
     taken: OnceLock<Snapshot>,
 }
 
@@ -189,9 +191,11 @@ impl Txns {
     /// Creates a snapshot at a `ts` from [`Txns::timestamp`]. With 0, the first read gets the timestamp.
     pub fn snapshot(&self, ts: u64, from: ReadFrom) -> Snap {
         let snapshot = self.0.get().map(|client| {
-            let snapshot = LazySnapshot::new(client, from, None);
+            let mut snapshot = LazySnapshot::new(client, from, None);
             if ts > 0 {
                 snapshot.take(snapshot.client.snapshot_at(Ts(ts)));
+            } else if from == ReadFrom::Leader {
+                snapshot.present = Some(snapshot.client.txn_client().present());
             }
             snapshot
         });
@@ -228,6 +232,7 @@ impl LazySnapshot {
             client,
             from,
             stale,
+            present: None,
             taken,
         }
     }
@@ -238,34 +243,54 @@ impl LazySnapshot {
     }
 }
 
+enum Source<'a> {
+    Present(&'a Present),
+    Taken(&'a Snapshot),
+}
+
 impl Snap {
-    async fn taken(&self) -> Result<&Snapshot, Failure> {
+    async fn source(&self) -> Result<Source<'_>, Failure> {
         let lazy = self.0.get()?;
-        Ok(match (lazy.taken.get(), &lazy.stale) {
+        if let Some(present) = &lazy.present {
+            return Ok(Source::Present(present));
+        }
+        Ok(Source::Taken(match (lazy.taken.get(), &lazy.stale) {
             (Some(snapshot), _) => snapshot,
             (None, Some(keys)) => lazy.take(Box::pin(lazy.client.stale_snapshot(keys.clone())).await?),
             (None, None) => lazy.take(lazy.client.snapshot().await?),
-        })
+        }))
     }
 
     /// Returns [`Reply::Ts`] with [`Snapshot::stale_time_ms`]. It counts as a read.
     pub fn stale_time(&self) -> impl Future<Output = Outcome> + Send + use<> {
         let snap = self.clone();
-        async move { Ok(Reply::Ts(snap.taken().await?.stale_time_ms())) }
+        async move {
+            Ok(Reply::Ts(match snap.source().await? {
+                Source::Present(present) => present.ts().await.map(|_| None)?,
+                Source::Taken(snapshot) => snapshot.stale_time_ms(),
+            }))
+        }
     }
 
     /// Returns [`Reply::Value`].
     pub fn get(&self, key: Bytes) -> impl Future<Output = Outcome> + Send + use<> {
         let snap = self.clone();
-        async move { Ok(Reply::Value(snap.taken().await?.get(key).await?)) }
+        async move {
+            Ok(Reply::Value(match snap.source().await? {
+                Source::Present(present) => present.get(key).await?,
+                Source::Taken(snapshot) => snapshot.get(key).await?,
+            }))
+        }
     }
 
     /// Returns [`Reply::Pairs`].
     pub fn batch_get(&self, keys: Vec<Bytes>) -> impl Future<Output = Outcome> + Send + use<> {
         let (snap, keys) = (self.clone(), sorted(keys));
         async move {
-            let values = snap.taken().await?.get_many(keys.clone()).await?;
-            Ok(existing(keys, values))
+            Ok(match snap.source().await? {
+                Source::Present(present) => Reply::Pairs(present.batch_get(keys).await?),
+                Source::Taken(snapshot) => existing(keys.clone(), snapshot.get_many(keys).await?),
+            })
         }
     }
 
@@ -278,29 +303,33 @@ impl Snap {
     pub fn batch_get_entries(&self, keys: Vec<Bytes>) -> impl Future<Output = Outcome> + Send + use<> {
         let (snap, keys) = (self.clone(), sorted(keys));
         async move {
-            let entries = snap.taken().await?.get_entries(keys).await?;
-            Ok(Reply::Entries(entries.into_iter().flatten().collect()))
+            Ok(Reply::Entries(match snap.source().await? {
+                Source::Present(present) => present.batch_get_entries(keys).await?,
+                Source::Taken(snapshot) => snapshot.get_entries(keys).await?.into_iter().flatten().collect(),
+            }))
         }
     }
 
     pub fn scan(&self, request: ScanRequest) -> Scan {
-        self.scan_with(request, |snapshot, request| {
-            Pages::pairs(snapshot.scan_with(request.range, request.options))
+        self.scan_with(request, |source, request| match source {
+            Source::Present(present) => Pages::pairs(present.scan(request.range, request.options)),
+            Source::Taken(snapshot) => Pages::pairs(snapshot.scan_with(request.range, request.options)),
         })
     }
 
     /// Creates a scan whose pages are [`Reply::Entries`].
     pub fn scan_entries(&self, request: ScanRequest) -> Scan {
-        self.scan_with(request, |snapshot, request| {
-            Pages::entries(snapshot.scan_entries(request.range, request.options))
+        self.scan_with(request, |source, request| match source {
+            Source::Present(present) => Pages::entries(present.scan_entries(request.range, request.options)),
+            Source::Taken(snapshot) => Pages::entries(snapshot.scan_entries(request.range, request.options)),
         })
     }
 
-    fn scan_with(&self, request: ScanRequest, open: fn(&Snapshot, ScanRequest) -> Pages) -> Scan {
+    fn scan_with(&self, request: ScanRequest, open: fn(Source<'_>, ScanRequest) -> Pages) -> Scan {
         let snap = self.clone();
         Scan::unopened(move || {
             let (snap, request) = (snap.clone(), request.clone());
-            async move { Ok(open(snap.taken().await?, request)) }.boxed()
+            async move { Ok(open(snap.source().await?, request)) }.boxed()
         })
     }
 }

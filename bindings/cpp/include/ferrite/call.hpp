@@ -224,10 +224,13 @@ inline ferrite::error error_of(const ferrite_result* result) {
 
 /// The state that the library's callback shares with the caller. While the call is in flight, `word` is null or the address of
 /// the waiting coroutine. It is `this` after the call has completed or the caller has destroyed it.
+///
+/// A call gets its callback only if it needs one, because a thread that blocks can complete it without the library's thread.
 struct state {
     std::atomic<void*> word{nullptr};
-    std::atomic<int> owners{2};
+    std::atomic<int> owners{1};
     std::atomic<bool> is_cancelled{false};
+    bool has_callback = false;
     ferrite_result* result = nullptr;
     ferrite_call* call = nullptr;
 
@@ -236,6 +239,22 @@ struct state {
             ferrite_result_free(result);
             ferrite_call_free(call);
             delete this;
+        }
+    }
+
+    /// Returns true if the call has completed. Unless it has a callback, `may_block` waits for that.
+    bool is_done(bool may_block = false) {
+        if (!has_callback && word.load(std::memory_order_relaxed) == nullptr) {
+            result = may_block ? ferrite_call_wait(call) : ferrite_call_poll(call);
+            word.store(result == nullptr ? nullptr : this, std::memory_order_relaxed);
+        }
+        return word.load(std::memory_order_acquire) != nullptr;
+    }
+
+    void need_callback() {
+        if (!is_done() && !std::exchange(has_callback, true)) {
+            owners.fetch_add(1, std::memory_order_relaxed);
+            ferrite_call_notify(call, &end, this);
         }
     }
 
@@ -262,6 +281,7 @@ public:
     }
 
     void add(state* read) {
+        read->need_callback();
         // A coroutine that is destroyed while it waits must not be resumed.
         for (void* word = read->word.load(std::memory_order_acquire); word != read;) {
             if (read->word.compare_exchange_weak(word, nullptr, std::memory_order_acq_rel)) {
@@ -347,14 +367,16 @@ public:
 
     /// Blocks until the call completes. Call it at most once. On a library thread, it returns an error instead of blocking.
     result<T> get() {
+        state_->is_done(!ferrite_is_library_thread());
         if (auto error = detail::wait_for(state_->word)) {
             return *std::move(error);
         }
         return take();
     }
 
-    bool await_ready() const noexcept { return state_->word.load(std::memory_order_acquire) != nullptr; }
+    bool await_ready() const noexcept { return state_->is_done(); }
     bool await_suspend(std::coroutine_handle<> waiting) noexcept {
+        state_->need_callback();
         void* none = nullptr;
         return state_->word.compare_exchange_strong(none, waiting.address(), std::memory_order_acq_rel);
     }
@@ -364,7 +386,7 @@ public:
     template <class F>
     static call begin(shape shape, F&& start) {
         auto* state = new detail::state;
-        start(&detail::state::end, state, &state->call);
+        start(nullptr, nullptr, &state->call);
         return call(state, shape);
     }
 
