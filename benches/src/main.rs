@@ -18,6 +18,7 @@ mod entry;
 mod feed;
 mod growth;
 mod idle;
+mod interfaces;
 mod large;
 mod load;
 mod process;
@@ -78,6 +79,10 @@ enum Bench {
     Feed(feed::Args),
     /// Measure a hot counter and conditional puts as atomic batches, compared with transactions.
     Apply(apply::Args),
+    /// Measure every call that the manual teaches through every interface, compared with PostgreSQL and etcd.
+    Interfaces(interfaces::Args),
+    #[command(hide = true)]
+    InterfacesDriver(interfaces::DriverArgs),
     /// Measure each binding's overhead, and compare the Rust client with tikv-client.
     Clients(clients::Args),
     /// Measure the cache proxy's latency and throughput, compared with nutcracker.
@@ -111,6 +116,8 @@ fn main() -> ExitCode {
         Bench::Idle(args) => idle::run(&args),
         Bench::Feed(args) => feed::run(&args),
         Bench::Apply(args) => apply::run(&args),
+        Bench::Interfaces(args) => interfaces::run(&args),
+        Bench::InterfacesDriver(args) => interfaces::drive(&args).map(|()| true),
         Bench::Clients(args) => clients::run(&args),
         Bench::CacheProxy(args) => cache_proxy::run(&args).map(|()| true),
         Bench::CacheProxyDpdk(args) => cache_proxy::dpdk::run(&args).map(|()| true),

@@ -50,6 +50,30 @@ pub async fn wait_for<T>(what: &str, timeout: Duration, mut done: impl AsyncFnMu
     }
 }
 
+/// Returns the CPU time of a process and all its descendants, also those that have ended.
+pub fn tree_cpu(pid: u32) -> Duration {
+    let read = |path: PathBuf| std::fs::read_to_string(path).unwrap_or_default();
+    let stat = read(format!("/proc/{pid}/stat").into());
+    // Fields 16 and 17 have the time of the children that have ended, in hundredths of a second.
+    let fields = stat.rsplit(')').next().unwrap_or_default().split_whitespace();
+    let ended: u64 = fields.skip(13).take(2).filter_map(|ticks| ticks.parse::<u64>().ok()).sum();
+    let threads = std::fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten();
+    let children = String::from_iter(threads.map(|thread| read(thread.path().join("children"))));
+    let running: Duration = children.split_whitespace().flat_map(str::parse).map(tree_cpu).sum();
+    own_cpu(pid).unwrap_or_default() + Duration::from_millis(10 * ended) + running
+}
+
+/// Reads the process's CPU clock, which is exact.
+#[allow(unsafe_code)] // the standard library has no such clocks
+fn own_cpu(pid: u32) -> Option<Duration> {
+    let (mut clock, mut time) = (0, libc::timespec::default());
+    // SAFETY: both functions only write to the variable that they are given.
+    let is_read = unsafe {
+        libc::clock_getcpuclockid(pid as libc::pid_t, &raw mut clock) == 0 && libc::clock_gettime(clock, &raw mut time) == 0
+    };
+    is_read.then(|| Duration::new(time.tv_sec as u64, time.tv_nsec as u32))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

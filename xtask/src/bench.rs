@@ -32,6 +32,7 @@ use crate::{dpdk, needs, system, tools};
 ///   apply        a hot counter and conditional puts as atomic batches, compared with transactions
 ///   backup       backup and restore, compared with zstd and batch puts
 ///   placement    PD scheduling for 100 simulated stores and 1,000,000 regions
+///   interfaces   every call that the manual teaches, in every language, HTTP and ctl, compared with PostgreSQL and etcd
 ///   clients      each binding's overhead, and the Rust client compared with tikv-client
 ///   build-cache  compared with nginx
 ///   cache-proxy  compared with nutcracker; a Ferrite pool (--only durable) compared with Redis and Kvrocks
@@ -80,6 +81,9 @@ pub fn run(args: &Args) -> Result<bool> {
     }
     if args.bench[0] == "clients" {
         return clients(report, &args.bench);
+    }
+    if args.bench[0] == "interfaces" {
+        return interfaces(report, &args.bench);
     }
     if args.bench[0] == "engine" {
         system::ensure()?;
@@ -190,6 +194,18 @@ fn clients(mut report: Report, arguments: &[String]) -> Result<bool> {
     arguments.extend(bindings::runners(Profile::Release, &Language::ALL, "load"));
     if is_built {
         stage::must(&mut workspace::build(Profile::Release, &[workspace::TIKV_CLIENT_TESTS]))?;
+        report.stage("bench", || stage::run(&mut harness(Profile::Release, &arguments)?));
+    }
+    Ok(report.finish())
+}
+
+/// Passes `ferrite-bench` the command that starts each client's driver.
+fn interfaces(mut report: Report, arguments: &[String]) -> Result<bool> {
+    system::ensure_with(&needs::of_bench("interfaces"))?;
+    if bindings::build(&mut report, Profile::Release, &Language::ALL)? {
+        bindings::go::build(Profile::Release)?;
+        let drivers = bindings::runners(Profile::Release, &Language::ALL, "interfaces");
+        let arguments = [arguments, &drivers, &[bindings::go::driver(Profile::Release)]].concat();
         report.stage("bench", || stage::run(&mut harness(Profile::Release, &arguments)?));
     }
     Ok(report.finish())

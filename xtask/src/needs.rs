@@ -144,6 +144,7 @@ pub fn of_bench(name: &str) -> Vec<Need> {
             CURL,
             PYTHON,
         ],
+        "interfaces" => vec![ETCD, ETCDCTL, ("/usr/bin/pg_ctlcluster", "postgresql")],
         "ycsb" => vec![FINCORE, STRACE],
         "sql" => vec![("sysbench", "sysbench"), ("mariadb", "mariadb-client-core"), FINCORE],
         "cost" => vec![("valgrind", "valgrind"), STRACE],

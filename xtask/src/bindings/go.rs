@@ -41,8 +41,20 @@ pub(super) fn runner(profile: Profile) -> PathBuf {
     languages::out(profile).join("go/runner")
 }
 
-pub(super) fn build(profile: Profile) -> Result<()> {
-    stage::must(go()?.args(["build", "-o"]).arg(runner(profile)).arg("./internal/runner"))
+/// Builds the runner, and the driver of `bench interfaces`.
+pub fn build(profile: Profile) -> Result<()> {
+    let to = languages::out(profile).join("go/");
+    stage::must(
+        go()?
+            .args(["build", "-o"])
+            .arg(to)
+            .args(["./internal/runner", "./internal/interfaces"]),
+    )
+}
+
+/// Returns the argument that names the driver of `bench interfaces`.
+pub fn driver(profile: Profile) -> String {
+    format!("--runner=go={}", runner(profile).with_file_name("interfaces").display())
 }
 
 pub(super) fn build_booking(program: &Path) -> Result<()> {

@@ -174,7 +174,7 @@ fn programs(profile: Profile, language: Language) -> Result<()> {
     let to = fresh(profile, language.name())?;
     let tests = workspace::root().join("bindings").join(language.name()).join("tests");
     let only_cpp = ["idiom"].into_iter().filter(|_| language == Language::Cpp);
-    for program in ["atomicity", "conformance", "load"].into_iter().chain(only_cpp) {
+    for program in ["atomicity", "conformance", "interfaces", "load"].into_iter().chain(only_cpp) {
         let source = tests.join(program).with_extension(language.name());
         compile(profile, language, &source, &to.join(program))?;
     }

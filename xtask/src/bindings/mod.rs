@@ -226,10 +226,21 @@ pub fn short_test(report: &mut Report, scope: &Scope) {
     if build_wrappers(report, Profile::Dev, &found) {
         let has_go = test_go(report, Profile::Dev);
         test(report, Profile::Dev, &found, has_go, None);
+        report.stage("round trips of the clients", || round_trips(&found, has_go));
         if !scope.is_ci {
             long_tests(report, Profile::Dev, &found, has_go, None, LEAKS_CALLS / 10);
         }
     }
+}
+
+/// Checks the counts of `bench interfaces`, which do not depend on the build.
+fn round_trips(languages: &[Language], has_go: bool) -> Result<Outcome> {
+    let mut command = std::process::Command::new(workspace::binary(Profile::Dev, "ferrite-bench"));
+    command
+        .args(["interfaces", "--check"])
+        .args(runners(Profile::Dev, languages, "interfaces"));
+    command.args(has_go.then(|| go::driver(Profile::Dev)));
+    stage::run(command.env("FERRITE_BIN", workspace::binary(Profile::Dev, "ferrite")))
 }
 
 /// Runs the Go client's own tests. Returns true if its runner was built.

@@ -3,6 +3,7 @@
 //! Rules match text, not syntax, so they are fast and know nothing of types. Several accept an exception that a comment explains.
 //! Checks that need types belong to clippy.
 
+mod benchmarks;
 mod crates;
 mod docs;
 mod gates;
@@ -92,10 +93,16 @@ pub fn check() -> Result<bool> {
 }
 
 fn rules() -> Vec<Rule> {
-    [source::rules(), gates::rules(), crates::rules(), docs::rules()]
-        .into_iter()
-        .flatten()
-        .collect()
+    [
+        source::rules(),
+        gates::rules(),
+        benchmarks::rules(),
+        crates::rules(),
+        docs::rules(),
+    ]
+    .into_iter()
+    .flatten()
+    .collect()
 }
 
 /// Returns every text file that git tracks or would track.
