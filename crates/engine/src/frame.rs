@@ -10,6 +10,8 @@
 use std::sync::atomic::AtomicI32;
 use std::sync::atomic::Ordering::Relaxed;
 
+use crate::lz4;
+
 const TAG: u8 = 0x7e;
 const HEADER_BYTES: usize = 5;
 
@@ -68,9 +70,7 @@ pub fn plain_len(record: &[u8]) -> usize {
 /// Returns `None` unless `frame` is a valid frame.
 pub fn decompress(frame: &[u8]) -> Option<Vec<u8>> {
     let (len, block) = split(frame)?;
-    lz4_flex::block::decompress(block, len)
-        .ok()
-        .filter(|plain| plain.len() == len)
+    lz4::decompress(block, len)
 }
 
 /// The entry point of the fuzz target `log_frame`. Reads `data` as a frame, and as a record to compress.
@@ -82,7 +82,7 @@ pub fn fuzz(data: &[u8]) {
 
 /// Returns `None` unless the frame saves a third. A log is deleted soon, so less is not worth the CPU time.
 fn encode(plain: &[u8]) -> Option<Vec<u8>> {
-    let block = lz4_flex::block::compress(plain);
+    let block = lz4::compress(plain);
     let is_worthwhile = HEADER_BYTES + block.len() <= plain.len() / 3 * 2;
     is_worthwhile.then(|| [&[TAG][..], &(plain.len() as u32).to_le_bytes(), &block].concat())
 }

@@ -31,6 +31,7 @@ pub mod keys;
 pub mod kv;
 pub mod limiter;
 mod lsm;
+pub mod lz4;
 mod memory;
 mod metrics;
 pub mod nowait;

@@ -139,7 +139,7 @@ impl Part {
     pub fn into_compressed_wire(self) -> WirePart {
         let mut wire = self.into_wire();
         if let WirePart::Chunk(chunk) = &mut wire {
-            let (bytes, compressed) = (chunk.pairs.len(), lz4_flex::block::compress(&chunk.pairs));
+            let (bytes, compressed) = (chunk.pairs.len(), engine::lz4::compress(&chunk.pairs));
             if compressed.len() < bytes - bytes / 16 {
                 (chunk.uncompressed_bytes, chunk.pairs) = (bytes as u32, compressed.into());
             }
@@ -189,10 +189,9 @@ impl Part {
 fn decompress(pairs: Bytes, uncompressed_bytes: usize) -> io::Result<Bytes> {
     match uncompressed_bytes {
         0 => Ok(pairs),
-        1..=CHUNK_BYTES_MAX => match lz4_flex::block::decompress(&pairs, uncompressed_bytes) {
-            Ok(pairs) => Ok(pairs.into()),
-            Err(error) => Err(bad(&format!("a chunk cannot be decompressed: {error}"))),
-        },
+        1..=CHUNK_BYTES_MAX => engine::lz4::decompress(&pairs, uncompressed_bytes)
+            .map(Bytes::from)
+            .ok_or_else(|| bad("a chunk cannot be decompressed")),
         _ => Err(bad("a chunk is too large")),
     }
 }

@@ -132,7 +132,7 @@ impl<'a> Frames<'a> {
             }
             _ => {
                 block.resize(size, 0);
-                lz4_flex::block::decompress_into(payload, block).ok()
+                lz4::block::decompress_to_buffer(payload, size.try_into().ok(), block).ok()
             }
         };
         if written != Some(size) {

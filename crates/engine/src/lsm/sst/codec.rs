@@ -7,6 +7,7 @@ use bytes::Bytes;
 use zstd::zstd_safe::{DCtx, DDict};
 
 use super::dictionary::Encoder;
+use crate::lz4;
 
 const ZSTD_LEVEL: i32 = 3;
 /// After a block that does not compress, up to this many are stored without an attempt.
@@ -68,7 +69,7 @@ impl Codec {
             Codec::None => Some(Bytes::copy_from_slice(body)),
             // Copying the literals spares the decoder's zeroed buffer.
             Codec::Lz4 if is_literals(body, bytes) => Some(Bytes::copy_from_slice(&body[body.len() - bytes..])),
-            Codec::Lz4 => lz4_flex::block::decompress(body, bytes).ok().map(Bytes::from),
+            Codec::Lz4 => lz4::decompress(body, bytes).map(Bytes::from),
             Codec::Zstd => decompress_zstd(body, bytes, None),
             Codec::Adaptive => match body {
                 [body @ .., LZ4_BLOCK] => Codec::Lz4.decompress(body, bytes, None),
@@ -174,11 +175,10 @@ impl Lz4 {
 
     fn append(&mut self, block: &[u8], out: &mut Vec<u8>) {
         if self.backoff.next_is_attempt() {
-            self.buffer.resize(lz4_flex::block::get_maximum_output_size(block.len()), 0);
-            let bytes = lz4_flex::block::compress_into(block, &mut self.buffer).expect("the buffer fits any result");
-            if bytes < block.len() - block.len() / self.saved_part {
+            let compressed = lz4::compress_in(block, &mut self.buffer);
+            if compressed.len() < block.len() - block.len() / self.saved_part {
                 self.backoff = Backoff::default();
-                return out.extend_from_slice(&self.buffer[..bytes]);
+                return out.extend_from_slice(compressed);
             }
             self.backoff.on_failure(LZ4_SKIPS_MAX.min(self.backoff.skips + 1));
         }

@@ -155,7 +155,7 @@ fn malformed_chunks_are_rejected() {
         receiving.part(&chunk(Cf::Lock, "k1")).unwrap();
         assert!(receiving.part(&last).unwrap_err().to_string().contains(defect), "{defect}");
     }
-    let compressed = Bytes::from(lz4_flex::block::compress(&[1; 100]));
+    let compressed = Bytes::from(engine::lz4::compress(&[1; 100]));
     assert!(decompress(compressed.clone(), 99).is_err() && decompress(compressed, CHUNK_BYTES_MAX + 1).is_err());
 }
 
