@@ -65,7 +65,7 @@ fn endpoint(dialer: &Dialer, address: &str, is_pd_relay: bool) -> Result<Endpoin
 
 /// Returns a channel to a store that connects on first use and reconnects after failures. Fails only for an invalid address.
 pub(crate) fn to_store(dialer: &Dialer, address: &str, traffic: Arc<Traffic>) -> Result<Channel, Error> {
-    Ok(dialer.watched_channel(endpoint(dialer, address, false)?, LIVENESS, traffic))
+    Ok(dialer.watched_channel(address, endpoint(dialer, address, false)?, LIVENESS, traffic))
 }
 
 /// Like [`to_store`], for a PD member. A relay passes the requests on to its leader.

@@ -145,8 +145,7 @@ impl Session {
             answer_bytes_max: STORE_RESPONSE_BYTES_MAX,
             ..ClientOptions::default()
         };
-        let pipes = self.pipes.clone();
-        let client = TxnClient::connect_with(Dialer::in_process(Arc::new(move || pipes.open())), &[ENDPOINT], options).await?;
+        let client = TxnClient::connect_with(Dialer::in_process(Arc::new(self.pipes.clone())), &[ENDPOINT], options).await?;
         // The stores do not notice every mismatch. A watch would be empty, and on API V2 a key such as `task/1` would be TiDB's.
         let mut labels = client.pd().stores(true).await?.into_iter().flat_map(|store| store.labels);
         let is_v2 = labels

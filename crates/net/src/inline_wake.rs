@@ -39,12 +39,30 @@ impl Wake for Relay {
 /// Wraps `work`, and polls it again immediately if it was woken during a poll. Other tasks still run after at most `POLLS_MAX`
 /// polls, also when `work` calls `yield_now` or exhausts tokio's budget.
 pub fn at_once<F: Future>(work: F) -> impl Future<Output = F::Output> {
-    let (mut work, relay) = (Box::pin(work), Arc::<Relay>::default());
-    let waker = Waker::from(relay.clone());
-    poll_fn(move |cx| {
+    let (mut work, poller) = (Box::pin(work), Poller::default());
+    poll_fn(move |cx| poller.poll(cx, |cx| work.as_mut().poll(cx)))
+}
+
+/// Does for a stream or a body what [`at_once`] does for a future.
+pub struct Poller {
+    relay: Arc<Relay>,
+    waker: Waker,
+}
+
+impl Default for Poller {
+    fn default() -> Poller {
+        let relay = Arc::<Relay>::default();
+        let waker = Waker::from(relay.clone());
+        Poller { relay, waker }
+    }
+}
+
+impl Poller {
+    pub fn poll<T>(&self, cx: &Context<'_>, mut poll: impl FnMut(&mut Context<'_>) -> Poll<T>) -> Poll<T> {
+        let Poller { relay, waker } = self;
         for _ in 0..POLLS_MAX {
             relay.state.swap(POLLED, Ordering::AcqRel);
-            if let Poll::Ready(done) = work.as_mut().poll(&mut Context::from_waker(&waker)) {
+            if let Poll::Ready(done) = poll(&mut Context::from_waker(waker)) {
                 return Poll::Ready(done);
             }
             relay.task.register(cx.waker());
@@ -58,7 +76,7 @@ pub fn at_once<F: Future>(work: F) -> impl Future<Output = F::Output> {
         }
         cx.waker().wake_by_ref();
         Poll::Pending
-    })
+    }
 }
 
 /// Runs each of hyper's futures in its own task, under [`at_once`].

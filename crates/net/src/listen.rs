@@ -29,6 +29,7 @@ use std::time::Duration;
 use axum::Router;
 use axum::http::HeaderName;
 use futures::future::BoxFuture;
+use proto::ferrite_tenant::Certificate;
 use proto::tikvpb::tikv_server::TikvServer;
 use rustix::net::sockopt;
 use tokio::net::{TcpListener, TcpStream};
@@ -341,15 +342,26 @@ impl Port {
     }
 
     fn http(&self, connection: &Connection, permissions: Permissions, gate: Option<Gate>) -> Http {
-        let auditor = Auditor::new(connection.names(), connection.peer, permissions.has(Role::Peer));
+        self.http_of(connection.certificate.as_deref(), connection.peer, permissions, gate)
+    }
+
+    fn http_of(
+        &self,
+        certificate: Option<&Certificate>,
+        peer: Option<SocketAddr>,
+        permissions: Permissions,
+        gate: Option<Gate>,
+    ) -> Http {
+        let names = certificate.map(|certificate| &certificate.names[..]);
+        let auditor = Auditor::new(names, peer, permissions.has(Role::Peer));
         let identity = Identity::new(
-            connection.names().unwrap_or_default().to_vec(),
-            connection.peer.map(|address| address.to_string()).unwrap_or_default(),
+            names.unwrap_or_default().to_vec(),
+            peer.map(|address| address.to_string()).unwrap_or_default(),
             permissions.is_privileged(),
             self.served.policy.tenants.clone(),
             auditor.clone(),
         )
-        .with_certificate(connection.certificate.as_deref());
+        .with_certificate(certificate);
         Http {
             routes: self.served.routes.clone(),
             tikv: self.served.tikv.clone(),
@@ -358,7 +370,7 @@ impl Port {
             is_secure: self.tls.is_some(),
             permissions,
             gate,
-            state: ConnectionState::of_peer(connection.peer),
+            state: ConnectionState::of_peer(peer),
         }
     }
 

@@ -22,7 +22,7 @@ use tonic::metadata::MetadataValue;
 use tonic::transport::{Channel, Endpoint};
 
 use crate::socket::Socket;
-use crate::{ClientOptions, Connector, Error, Liveness, Traffic, Watchdog};
+use crate::{ClientOptions, Connector, Error, Liveness, Network, Traffic, Watchdog};
 
 /// The user agent by which a listener recognizes the connections of stores and PD members.
 pub const PEER_USER_AGENT: &str = "ferrite-peer";
@@ -69,15 +69,19 @@ fn own_listener(address: &str) -> Option<SocketAddr> {
     OWN_LISTENERS.read().get(address).copied()
 }
 
-/// Opens a connection to a server in this process.
-type OpenPipe = Arc<dyn Fn() -> io::Result<Box<dyn Stream>> + Send + Sync>;
+/// Opens connections to a server in this process.
+pub trait InProcess: Send + Sync {
+    fn stream(&self) -> io::Result<Box<dyn Stream>>;
+    /// Returns a connection that carries only gRPC, and needs no HTTP/2.
+    fn calls(&self) -> Arc<dyn Network>;
+}
 
 /// Uses TLS if it was created with options, and plaintext otherwise. Clones share their state.
 #[derive(Clone, Default)]
 pub struct Dialer {
     connector: Option<Connector>,
     /// Replaces the network.
-    open_pipe: Option<OpenPipe>,
+    server: Option<Arc<dyn InProcess>>,
     is_peer: bool,
     /// For the connections of channels.
     liveness: Option<Liveness>,
@@ -103,10 +107,10 @@ impl Dialer {
         })
     }
 
-    /// Returns a dialer that gets each connection from `open`, whatever its address.
-    pub fn in_process(open: OpenPipe) -> Dialer {
+    /// Returns a dialer that gets each connection from `server`, whatever its address.
+    pub fn in_process(server: Arc<dyn InProcess>) -> Dialer {
         Dialer {
-            open_pipe: Some(open),
+            server: Some(server),
             ..Dialer::default()
         }
     }
@@ -155,7 +159,7 @@ impl Dialer {
 
     /// Returns true if its connections use TLS, or stay within the process.
     pub fn is_secure(&self) -> bool {
-        self.connector.is_some() || self.open_pipe.is_some()
+        self.connector.is_some() || self.server.is_some()
     }
 
     /// Returns the URL scheme of this dialer's connections.
@@ -176,10 +180,7 @@ impl Dialer {
         let Some(entry) = self.entry() else {
             return self.direct_endpoint(address);
         };
-        let node = Some(without_scheme(address))
-            .filter(|node| *node != entry)
-            .unwrap_or_default();
-        self.direct_endpoint(&entry)?.user_agent(format!("{ENTRY_USER_AGENT}{node}"))
+        self.direct_endpoint(&entry)?.user_agent(entry_user_agent(&entry, address))
     }
 
     /// Like [`Dialer::endpoint`]. If `is_relay`, the PD member at `address` passes the requests on to its leader.
@@ -229,8 +230,8 @@ impl Dialer {
     }
 
     async fn open(&self, uri: &Uri, prepare: impl FnOnce(&TcpStream) -> io::Result<()>) -> io::Result<Box<dyn Stream>> {
-        if let Some(open) = &self.open_pipe {
-            return open();
+        if let Some(server) = &self.server {
+            return server.stream();
         }
         if base::runtime::is_simulated() {
             return Err(io::Error::other("a simulated network carries only gRPC"));
@@ -257,7 +258,20 @@ impl Dialer {
     }
 
     /// Like [`Dialer::connect_watched`], for code that also runs under a simulator. The bytes of its sockets count in `traffic`.
-    pub fn watched_channel(&self, endpoint: Endpoint, liveness: Liveness, traffic: Arc<Traffic>) -> crate::Channel {
+    /// `endpoint` is that of `address`.
+    pub fn watched_channel(
+        &self,
+        address: &str,
+        endpoint: Endpoint,
+        liveness: Liveness,
+        traffic: Arc<Traffic>,
+    ) -> crate::Channel {
+        if let Some(server) = &self.server {
+            let user_agent = self
+                .entry()
+                .and_then(|entry| entry_user_agent(&entry, address).try_into().ok());
+            return crate::Channel::direct(server.calls(), &endpoint, user_agent);
+        }
         let traffic = Some(traffic);
         let dialer = Dialer { traffic, ..self.clone() };
         crate::Channel::new(endpoint, |endpoint| dialer.connect_watched(endpoint, liveness))
@@ -291,6 +305,11 @@ impl fmt::Debug for Dialer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Dialer({})", self.scheme())
     }
+}
+
+fn entry_user_agent(entry: &str, address: &str) -> String {
+    let node = Some(without_scheme(address)).filter(|node| *node != entry);
+    format!("{ENTRY_USER_AGENT}{}", node.unwrap_or_default())
 }
 
 fn without_scheme(address: &str) -> &str {

@@ -35,7 +35,8 @@ pub use channel::{Channel, Network};
 pub use connect::{ClientOptions, Connector, GRPC_PROTOCOLS, Identity, Pinned};
 pub use credential::Credential;
 pub use dial::{
-    Dialer, ENTRY_USER_AGENT, PEER_USER_AGENT, RELAY_USER_AGENT, RELAYED_HEADER, Stream, forwarded_to, register_own_listener,
+    Dialer, ENTRY_USER_AGENT, InProcess, PEER_USER_AGENT, RELAY_USER_AGENT, RELAYED_HEADER, Stream, forwarded_to,
+    register_own_listener,
 };
 pub use error::Error;
 pub use explain::explain_error;

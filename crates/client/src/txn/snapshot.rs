@@ -154,7 +154,7 @@ impl Snapshot {
             context: Some(self.context().into()),
             key: key.clone(),
             version: self.ts.0,
-            ..Default::default()
+            need_commit_ts: self.needs_commit_ts,
         }
     }
 
@@ -362,7 +362,9 @@ pub(super) fn pair_of(key: Bytes, response: kvrpcpb::GetResponse) -> Option<KvPa
     (!response.not_found).then(|| KvPair {
         key,
         value: response.value,
+        commit_ts: response.commit_ts,
         ferrite_expires_at: response.ferrite_expires_at,
+        ferrite_expires_at_ms: response.ferrite_expires_at_ms,
         ..KvPair::default()
     })
 }

@@ -111,7 +111,15 @@ impl Start {
         needs_commit_ts: bool,
     ) -> Result<(Ts, Vec<KvPair>), Error> {
         let router = &self.core.router;
-        if keys.len() <= PART_ITEMS_MAX
+        // A store answers gets without a task, and several from one snapshot.
+        if let Some(key) = keys.first().filter(|_| keys.len() == 1)
+            && let Some((first, at)) = self.first_read(needs_commit_ts)
+        {
+            let response = router.single(call, key, first.get_request(key)).await?;
+            if let Some(ts) = self.adopt(response.ferrite_read_ts, at).filter(|_| response.error.is_none()) {
+                return Ok((ts, Vec::from_iter(pair_of(key.clone(), response))));
+            }
+        } else if keys.len() <= PART_ITEMS_MAX
             && let Some((first, at)) = self.first_read(needs_commit_ts)
             && let (Some(lowest), Some(highest)) = (keys.first(), keys.last())
             && keys.iter().map(Bytes::len).sum::<usize>() <= PART_BYTES_MAX

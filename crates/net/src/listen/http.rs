@@ -178,18 +178,18 @@ impl Http {
     pub fn serve(self, connection: Connection, stop: CancellationToken) -> BoxFuture<'static, ()> {
         let stopping = stop.clone();
         serve(
-            Box::new(move |request, rpc| self.answer(request, rpc, &stopping)),
+            Box::new(move |request, rpc| self.answer(request.map(Body::new), rpc, &stopping)),
             connection,
             stop,
         )
     }
 
-    fn answer(&self, request: Request<Incoming>, rpc: Option<&Rpc>, stop: &CancellationToken) -> Answer {
+    pub fn answer(&self, request: Request<Body>, rpc: Option<&Rpc>, stop: &CancellationToken) -> Answer {
         let mut request = if rpc.is_some_and(|rpc| rpc.is_endless) {
             let stop = Cancelled::new(stop.clone());
             request.map(|body| Body::new(EndOnStop { body, stop }))
         } else {
-            request.map(Body::new)
+            request
         };
         match self.auditor.begin(&mut request, rpc) {
             Some(recording) => Box::pin(self.admit(request, rpc).map_ok(|response| recording.finish(response))),
@@ -316,15 +316,15 @@ impl hyper::body::Body for Counted {
 
 /// A request body that ends when the listener stops, as if the client had closed its stream.
 struct EndOnStop {
-    body: Incoming,
+    body: Body,
     stop: Cancelled,
 }
 
 impl hyper::body::Body for EndOnStop {
     type Data = Bytes;
-    type Error = hyper::Error;
+    type Error = tonic::Status;
 
-    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, hyper::Error>>> {
+    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, tonic::Status>>> {
         // Deliver the frames that have arrived before ending the stream.
         if let Poll::Ready(frame) = Pin::new(&mut self.body).poll_frame(cx) {
             return Poll::Ready(frame);

@@ -4,6 +4,8 @@
 //! takes no slot, because it has no descriptor. It outlives that connection. At a shutdown it closes last, because running
 //! requests need it.
 
+mod calls;
+
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, OnceLock, Weak};
@@ -39,6 +41,10 @@ impl Source {
     pub fn names(&self) -> Option<&[String]> {
         self.certificate.as_ref().map(|certificate| &certificate.names[..])
     }
+
+    fn peer(&self) -> Option<SocketAddr> {
+        self.ip.map(|ip| SocketAddr::new(ip, 0))
+    }
 }
 
 impl Pipes {
@@ -57,9 +63,19 @@ impl Pipes {
     }
 
     /// Fails once the listener has stopped.
-    pub fn open(&self) -> io::Result<Box<dyn tls::Stream>> {
+    fn port(&self) -> io::Result<Arc<Port>> {
         let port = self.port.upgrade().filter(|port| !port.abort.is_cancelled());
-        let port = port.ok_or_else(|| io::Error::new(io::ErrorKind::ConnectionRefused, "the port has stopped"))?;
+        port.ok_or_else(|| io::Error::new(io::ErrorKind::ConnectionRefused, "the port has stopped"))
+    }
+}
+
+impl tls::InProcess for Pipes {
+    fn calls(&self) -> Arc<dyn tls::Network> {
+        Arc::new(calls::Calls::new(self.clone()))
+    }
+
+    fn stream(&self) -> io::Result<Box<dyn tls::Stream>> {
+        let port = self.port()?;
         let (near, far) = tokio::io::duplex(BUFFER_BYTES);
         let (revoked, source) = (port.served.policy.tenants.revoked().clone(), self.source.clone());
         tokio::spawn(async move {
@@ -73,8 +89,7 @@ impl Pipes {
 
 async fn serve(port: Arc<Port>, source: Arc<Source>, io: DuplexStream) {
     let (stop, abort) = (CancellationToken::new(), port.abort.child_token());
-    let peer = source.ip.map(|ip| SocketAddr::new(ip, 0));
-    let Ok(connection) = Connection::detect(Box::new(io), source.certificate.clone(), peer, &abort).await else {
+    let Ok(connection) = Connection::detect(Box::new(io), source.certificate.clone(), source.peer(), &abort).await else {
         return;
     };
     let policy = &port.served.policy;

@@ -137,18 +137,12 @@ async fn begin_read(
 }
 
 async fn get(txn: &Txn, call: &Call, request: kvrpcpb::GetRequest) -> Result<kvrpcpb::GetResponse> {
-    let begun = begin_read(txn, call, request.context.as_deref(), request.version, false).await;
+    let begun = begin_read(txn, call, request.context.as_deref(), request.version, request.need_commit_ts).await;
     let Some((options, ferrite_read_ts)) = begun else {
         return Ok(Default::default());
     };
     let found = txn.get(call, request.key, options).await?;
-    Ok(kvrpcpb::GetResponse {
-        ferrite_read_ts,
-        not_found: found.is_none(),
-        ferrite_expires_at: found.as_ref().map_or(0, |found| found.expires_at.seconds()),
-        value: found.map(|found| found.value).unwrap_or_default(),
-        ..Default::default()
-    })
+    Ok(wire::get_response(found, request.need_commit_ts, ferrite_read_ts))
 }
 
 async fn batch_get(txn: &Txn, call: &Call, request: kvrpcpb::BatchGetRequest) -> Result<kvrpcpb::BatchGetResponse> {

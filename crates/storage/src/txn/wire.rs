@@ -17,7 +17,7 @@ use txn::command::{
 };
 use txn::error::WaitFor;
 use txn::lock::Locked;
-use txn::mvcc::{History, Isolation, ReadOptions};
+use txn::mvcc::{Found, History, Isolation, ReadOptions};
 use txn::read_set::ReadSet;
 use txn::{Command, LockKind, Output, WriteKind};
 
@@ -54,6 +54,22 @@ pub fn read_options(context: Option<&wire::Context>, version: u64) -> ReadOption
     options.bypass_locks = timestamps(&context.resolved_locks);
     options.access_locks = timestamps(&context.committed_locks);
     options
+}
+
+pub fn get_response(found: Option<Found>, need_commit_ts: bool, ferrite_read_ts: u64) -> wire::GetResponse {
+    let mut response = wire::GetResponse {
+        ferrite_read_ts,
+        ..wire::GetResponse::default()
+    };
+    match found {
+        Some(found) => {
+            response.value = found.value;
+            (response.ferrite_expires_at, response.ferrite_expires_at_ms) = found.expires_at.to_wire();
+            response.commit_ts = if need_commit_ts { found.commit_ts.0 } else { 0 };
+        }
+        None => response.not_found = true,
+    }
+    response
 }
 
 /// Rejects the maximum timestamp, which is valid only for reading the latest version.

@@ -105,7 +105,8 @@ impl GetGroup<'_> {
                 let started = previous_end.unwrap_or_else(runtime::now);
                 let (found, read) = gets.get(index)?;
                 let timeline = Timeline::ending_now(self.arrived, started);
-                let mut response = reads::get_response(found, get.need_commit_ts, nth(self.first_ts, index).map_or(0, |ts| ts.0));
+                let mut response =
+                    storage::txn::wire::get_response(found, get.need_commit_ts, nth(self.first_ts, index).map_or(0, |ts| ts.0));
                 response.set_details(timeline, &Trace::without_waits(b"", read));
                 self.clock = Some(timeline.ended);
                 self.trace.work.read += read;

@@ -9,7 +9,7 @@ use proto::kvrpcpb::*;
 use storage::error::WireError;
 use storage::txn::{Error, wire};
 use tonic::Status;
-use txn::mvcc::{Found, ReadOptions};
+use txn::mvcc::ReadOptions;
 
 use super::{Confined, Handler, Handlers};
 use crate::service::Arrival;
@@ -35,7 +35,7 @@ impl Handler for GetRequest {
             let Some(read_ts) = handlers.txn.begin_read(&call, takes_ts, &mut options).await else {
                 return Ok(GetResponse::default());
             };
-            let response = get_response(handlers.txn.get(&call, key, options).await?, need_commit_ts, read_ts);
+            let response = wire::get_response(handlers.txn.get(&call, key, options).await?, need_commit_ts, read_ts);
             if let Some(read) = schema_read {
                 // Boxed, so that this rare path does not enlarge every request.
                 Box::pin(handlers.check_schema_read(&call, read)).await?;
@@ -239,20 +239,4 @@ pub(super) fn get_options(get: &GetRequest, context: Option<&Context>) -> ReadOp
 
 pub(super) fn takes_ts(context: Option<&Context>) -> bool {
     context.is_some_and(|context| context.ferrite_takes_ts)
-}
-
-pub(super) fn get_response(found: Option<Found>, need_commit_ts: bool, ferrite_read_ts: u64) -> GetResponse {
-    let mut response = GetResponse {
-        ferrite_read_ts,
-        ..GetResponse::default()
-    };
-    match found {
-        Some(found) => {
-            response.value = found.value;
-            response.ferrite_expires_at = found.expires_at.seconds();
-            response.commit_ts = if need_commit_ts { found.commit_ts.0 } else { 0 };
-        }
-        None => response.not_found = true,
-    }
-    response
 }
