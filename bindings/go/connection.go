@@ -2,6 +2,7 @@ package ferrite
 
 // A multiplexed connection: one HTTP/1.1 request whose body and response consist of frames, as docs/internals/http-api.md defines
 // them. One goroutine writes, so that concurrent requests share a packet and no caller blocks on the socket. Another one reads.
+// A caller writes a small request itself if the socket is empty, because waking the writer would take longer.
 
 import (
 	"bufio"
@@ -10,6 +11,7 @@ import (
 	"io"
 	"net"
 	"runtime"
+	"strconv"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -23,6 +25,8 @@ const (
 	// A transfer of more than smallBytes reports its progress.
 	smallBytes  = 32 << 10
 	bufferBytes = 64 << 10
+	// directBytes fit into any empty socket.
+	directBytes = 8 << 10
 	// silenceMax is three of the intervals in which a node sends at least a keep-alive.
 	silenceMax = 15 * time.Second
 	idleMax    = spareTokenAgeMax
@@ -61,11 +65,19 @@ type connection struct {
 	// progress is when a large transfer last moved, or nil.
 	progress atomic.Pointer[time.Time]
 
+	// writing is held while a chunk is written to out. It is locked after mu, and then only if it is free.
+	writing sync.Mutex
+	out     *bufio.Writer
+
 	mu     sync.Mutex
 	socket net.Conn
 	lastID uint32
 	calls  map[uint32]*inbox
 	output [][]byte
+	// isDrained says that the node has answered the last request, so it has read all earlier frames too.
+	isDrained bool
+	// isShared says that the last chunk was written while several calls were open, which are likely to send again together.
+	isShared bool
 	// idleSince is set by a keep-alive, and reset by a request.
 	idleSince time.Time
 	// A retired connection takes no further request, and closes after its last one.
@@ -101,6 +113,7 @@ func newConnection() *connection {
 func (c *connection) run(open func(*watchedSocket) (io.Reader, *Error), onToken func(string)) {
 	socket := &watchedSocket{owner: c}
 	frames, failure := open(socket)
+	c.out = bufio.NewWriterSize(socket, bufferBytes)
 	c.mu.Lock()
 	if c.socket = socket.Conn; c.failure != nil && c.socket != nil {
 		_ = c.socket.Close()
@@ -110,7 +123,7 @@ func (c *connection) run(open func(*watchedSocket) (io.Reader, *Error), onToken 
 		c.fail(failure)
 	}
 	if close(c.opened); failure == nil {
-		go c.write(socket)
+		go c.write()
 		c.fail(newError(ErrUnavailable, "%v", c.read(socket, frames, onToken)))
 	}
 }
@@ -119,15 +132,22 @@ func (c *connection) run(open func(*watchedSocket) (io.Reader, *Error), onToken 
 func (c *connection) begin(request []byte) *inbox {
 	in := &inbox{arrived: make(chan struct{}, 1)}
 	c.mu.Lock()
-	defer c.mu.Unlock()
 	if c.isRetired {
+		c.mu.Unlock()
 		return nil
 	}
 	for c.lastID++; c.calls[c.lastID] != nil; c.lastID++ {
 	}
 	in.id, c.calls[c.lastID], c.idleSince = c.lastID, in, time.Time{}
 	binary.BigEndian.PutUint32(request[4:], in.id)
-	c.enqueue(request)
+	if !c.isDrained || len(request) > directBytes || !c.writing.TryLock() {
+		c.enqueue(request)
+		c.mu.Unlock()
+		return in
+	}
+	c.isDrained = false
+	c.mu.Unlock()
+	c.writeChunk(request)
 	return in
 }
 
@@ -191,7 +211,7 @@ func (c *connection) fail(failure *Error) {
 // The caller of the next three holds mu.
 
 func (c *connection) enqueue(frame []byte) {
-	c.output = append(c.output, frame)
+	c.output, c.isDrained = append(c.output, frame), false
 	signal(c.hasOutput)
 }
 
@@ -216,8 +236,7 @@ func (c *connection) close(failure *Error) {
 }
 
 // write sends all waiting frames as one chunk.
-func (c *connection) write(socket *watchedSocket) {
-	out := bufio.NewWriterSize(socket, bufferBytes)
+func (c *connection) write() {
 	var frames [][]byte
 	for isShared := false; ; {
 		select {
@@ -232,24 +251,30 @@ func (c *connection) write(socket *watchedSocket) {
 		clear(frames)
 		c.mu.Lock()
 		frames, c.output, isShared = c.output, frames[:0], len(c.calls) > 1
+		c.isShared = isShared
 		c.mu.Unlock()
-		size := 0
-		for _, frame := range frames {
-			size += len(frame)
+		if len(frames) > 0 {
+			c.writing.Lock()
+			c.writeChunk(frames...)
 		}
-		if size == 0 {
-			continue
-		}
-		// Flush reports the error of any write.
-		_, _ = fmt.Fprintf(out, "%x\r\n", size)
-		for _, frame := range frames {
-			_, _ = out.Write(frame)
-		}
-		_, _ = out.WriteString("\r\n")
-		if err := out.Flush(); err != nil {
-			c.fail(newError(ErrUnavailable, "%v", err))
-			return
-		}
+	}
+}
+
+// writeChunk releases writing, which its caller holds.
+func (c *connection) writeChunk(frames ...[]byte) {
+	size := 0
+	for _, frame := range frames {
+		size += len(frame)
+	}
+	// Flush reports the error of any write.
+	_, _ = c.out.Write(append(strconv.AppendInt(c.out.AvailableBuffer(), int64(size), 16), "\r\n"...))
+	for _, frame := range frames {
+		_, _ = c.out.Write(frame)
+	}
+	_, _ = c.out.WriteString("\r\n")
+	err := c.out.Flush()
+	if c.writing.Unlock(); err != nil {
+		c.fail(newError(ErrUnavailable, "%v", err))
 	}
 }
 
@@ -294,6 +319,7 @@ func (c *connection) deliver(id uint32, next frame) {
 		in.frames = append(in.frames, next)
 		if signal(in.arrived); next.kind != framePart {
 			delete(c.calls, id)
+			c.isDrained = id == c.lastID && len(c.calls) == 0 && !c.isShared
 		}
 	}
 	c.closeIfDone()

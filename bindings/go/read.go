@@ -265,11 +265,11 @@ func (s *Snapshot) read(ctx context.Context, request readRequest) (reply, error)
 			request.run = s.run
 		}
 		response, err := s.db.read(ctx, &request)
+		if request.run != nil {
+			s.run.onFirstRead(response.needsEnd, err)
+		}
 		if err != nil {
 			return reply{}, err
-		}
-		if request.run != nil {
-			s.run.onFirstRead(response.needsEnd)
 		}
 		if response.ts != 0 && (request.ts != 0 || s.ts.CompareAndSwap(0, response.ts)) {
 			return response, nil

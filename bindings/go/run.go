@@ -31,8 +31,10 @@ type run struct {
 	mu           sync.Mutex
 	attemptBegan time.Time
 	// isKept is true while the node may have state for the run.
-	isKept  bool
-	hasLost bool
+	isKept bool
+	// isInDoubt is true while a request that has named the run has failed without saying so.
+	isInDoubt bool
+	hasLost   bool
 	// hold names the locks of the current attempt, if it has any.
 	hold string
 }
@@ -84,10 +86,12 @@ func needsNewAttempt(err error) bool {
 	return Retryable(err) || errors.Is(err, ErrTooOld)
 }
 
-func (r *run) onFirstRead(needsEnd bool) {
+func (r *run) onFirstRead(needsEnd bool, err error) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	r.isKept, r.attemptBegan = needsEnd, time.Now()
+	if r.isInDoubt = err != nil; err == nil {
+		r.isKept, r.attemptBegan = needsEnd, time.Now()
+	}
 }
 
 // join names the run in a commit that can conflict. The run is nil outside Run.
@@ -110,6 +114,8 @@ func (r *run) onCommit(err error) {
 		r.isKept, r.hasLost, r.hold = true, true, conflict.hold
 	} else if err == nil {
 		r.isKept = false
+	} else {
+		r.isInDoubt = true
 	}
 }
 
@@ -136,8 +142,9 @@ func (r *run) patience() time.Duration {
 // end passes the turn on and releases the locks, if the node has any. After an error, they expire.
 func (r *run) end() {
 	r.mu.Lock()
-	wasKept := r.isKept
-	r.isKept, r.hold = false, ""
+	// A caller that has stopped waiting says nothing about the node, which may have given the run its turn.
+	wasKept := r.isKept || r.isInDoubt && r.attempts.Err() != nil
+	r.isKept, r.isInDoubt, r.hold = false, false, ""
 	if r.mu.Unlock(); !wasKept {
 		return
 	}

@@ -202,3 +202,34 @@ func TestScanResumesAtItsSnapshot(t *testing.T) {
 		equal(t, pairs(db.Scan(ctx, all, options...)), want)
 	}
 }
+
+// The node may have given the run its turn, which the others would wait for.
+func TestARunThatIsCancelledBeforeAResponseEnds(t *testing.T) {
+	t.Parallel()
+	server := ferritetest.Start(t)
+	for unanswered, kind := range map[string]error{"get": context.Canceled, "commit": ferrite.ErrUndetermined} {
+		ctx, cancel := context.WithCancel(t.Context())
+		ended := make(chan struct{}, 1)
+		db := open(t, proxy(t, server, func(m *message) {
+			switch m.Name {
+			case unanswered:
+				m.isAnswered = true
+				cancel()
+			case "end-run":
+				ended <- struct{}{}
+				m.forward()
+			default:
+				m.forward()
+			}
+		}))
+		is(t, db.Run(ctx, func(txn *ferrite.Txn) error {
+			_, _ = incrementKey(ctx, txn)
+			return ctx.Err()
+		}), kind)
+		select {
+		case <-ended:
+		case <-time.After(10 * time.Second):
+			t.Fatalf("the run has not ended after its %s", unanswered)
+		}
+	}
+}

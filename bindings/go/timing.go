@@ -12,7 +12,7 @@ import (
 // commitBytesPerSecond is far below the rate of a healthy cluster.
 const commitBytesPerSecond = 256 << 10
 
-var errSilent = errors.New("the entry port has stopped responding")
+var errSilent = errors.New("the entry port was silent for the time that the call allows")
 
 // The limits of one attempt.
 type limits struct {

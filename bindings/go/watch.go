@@ -24,7 +24,7 @@ const (
 	ChangePut         ChangeKind = "put"
 	ChangeDelete      ChangeKind = "delete"
 	ChangeDeleteRange ChangeKind = "delete_range"
-	// ChangeIngest means that an import or a restore has written the range in bulk. Read it again.
+	// ChangeIngest means that a bulk load, such as one of TiDB, has written the range. Read it again.
 	ChangeIngest ChangeKind = "ingest"
 )
 

@@ -2,6 +2,7 @@
 
 use client::{Applied, RemoteCommit};
 use serde::Serialize;
+use tokio_util::sync::CancellationToken;
 
 use crate::call::{Call, by_size};
 use crate::failure::{Code, Failure};
@@ -17,14 +18,16 @@ struct Committed {
 
 /// Runs the write as a task, because a request's future is dropped when its caller disconnects.
 pub async fn write(call: Call, write: Write) -> Result<Reply, Failure> {
-    let ended = tokio::spawn(Box::pin(run(call, write))).await;
+    let has_left = CancellationToken::new();
+    let _caller = has_left.clone().drop_guard();
+    let ended = tokio::spawn(Box::pin(run(call, write, has_left))).await;
     let message = "the node stopped during the write: read before writing again";
     ended.map_err(|_| Failure::new(Code::Undetermined, message))?
 }
 
-async fn run(call: Call, write: Write) -> Result<Reply, Failure> {
+async fn run(call: Call, write: Write, has_left: CancellationToken) -> Result<Reply, Failure> {
     let (format, token) = (call.format, write.token.clone().or(write.hold.clone()));
-    match apply(&call, write)
+    match apply(&call, write, &has_left)
         .await
         .map_err(|failure| failure.with_callers_token(token.as_ref()))?
     {
@@ -42,7 +45,7 @@ async fn run(call: Call, write: Write) -> Result<Reply, Failure> {
     }
 }
 
-async fn apply(call: &Call, write: Write) -> Result<Applied, Failure> {
+async fn apply(call: &Call, write: Write, has_left: &CancellationToken) -> Result<Applied, Failure> {
     let (token, reads) = (write.token.as_ref(), write.reads.filter(|_| !write.mutations.is_empty()));
     let run = write.attempt.map(|attempt| (runs::take(call, attempt.run), attempt));
     if let Some(token) = token {
@@ -73,7 +76,8 @@ async fn apply(call: &Call, write: Write) -> Result<Applied, Failure> {
     };
     let applied = Box::pin(run.commit(&call.client(), commit)).await;
     applied.map_err(Failure::of_write).map_err(|failure| {
-        if failure.code() != Code::Conflict {
+        // Dropping the run passes on the turn that it has got for its next attempt.
+        if failure.code() != Code::Conflict || has_left.is_cancelled() {
             return failure;
         }
         let failure = failure.with_next_attempt(&run);
