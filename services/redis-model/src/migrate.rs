@@ -238,7 +238,7 @@ fn verify(shared: &Shared, records: &[Record], fates: &[Fate]) -> Outcome<()> {
 fn begin<'a>(shared: &'a Shared, records: &[Record]) -> Outcome<Context<'a>> {
     let mut cx = Context::new(
         shared,
-        Some(shared.storage.begin(&BTreeSet::new(), client::Isolation::Snapshot)?),
+        Some(shared.storage.begin(&BTreeSet::new(), client::Isolation::Snapshot, &[])?),
     );
     cx.prefetch(&Vec::from_iter(records.iter().map(|record| record.name.clone())))?;
     Ok(cx)

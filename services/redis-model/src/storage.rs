@@ -23,8 +23,8 @@ pub(crate) type RecordMap = BTreeMap<Bytes, Option<Bytes>>;
 /// Transactional records, and the raw records that [`migrate`](crate::migrate) converts.
 pub(crate) trait Storage: Send + Sync {
     /// Begins a transaction. It is optimistic if `locks` is empty. Otherwise it waits for those keys and locks them.
-    /// The clock is set afterwards.
-    fn begin(&self, locks: &BTreeSet<Bytes>, isolation: Isolation) -> Result<Box<dyn Transaction>, Abort>;
+    /// The clock is set afterwards. It may read the records of `first_keys` ahead, in the request that takes its snapshot.
+    fn begin(&self, locks: &BTreeSet<Bytes>, isolation: Isolation, first_keys: &[Bytes]) -> Result<Box<dyn Transaction>, Abort>;
 
     fn clock(&self) -> &Clock;
 

@@ -127,7 +127,7 @@ fn sweep_expired(shared: &Shared, span: &mut Span, page_keys: &mut usize) -> Res
     let limit = (*page_keys).clamp(PAGE_KEYS_MIN, PAGE_RECORDS);
     let (records, is_complete) = shared
         .storage
-        .begin(&Default::default(), Isolation::Snapshot)?
+        .begin(&Default::default(), Isolation::Snapshot, &[])?
         .scan_keys(span, limit)?;
     let entries: Vec<(u64, Bytes)> = records.iter().filter_map(|(key, _)| layout.parse_expiry(key)).collect();
     if !entries.is_empty() {
@@ -158,7 +158,7 @@ fn sweep_expired(shared: &Shared, span: &mut Span, page_keys: &mut usize) -> Res
 /// Like [`sweep_expired`] for the elements of dropped collections. Nothing refers to them, so this needs no job.
 fn sweep_dropped(shared: &Shared, span: &mut Span) -> Result<bool, Abort> {
     let layout = &shared.layout;
-    let mut transaction = shared.storage.begin(&Default::default(), Isolation::Snapshot)?;
+    let mut transaction = shared.storage.begin(&Default::default(), Isolation::Snapshot, &[])?;
     let (collections, is_complete) = transaction.scan(span, Direction::Forward, COLLECTIONS_MAX)?;
     let (mut writes, mut deleted, mut next) = (RecordMap::new(), 0, next_key(&collections, is_complete));
     for (key, from) in &collections {

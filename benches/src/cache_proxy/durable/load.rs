@@ -5,11 +5,12 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use rand::RngExt as _;
+use rand::distr::SampleString as _;
 use rand::rngs::SmallRng;
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::TcpStream;
 
-use crate::cache_proxy::request::{KEYS, VALUE_BYTES, array};
+use crate::cache_proxy::request::{KEYS, LARGE_KEYS, VALUE_BYTES, array};
 use crate::load::{Plan, Sample, Worker, measure_workers};
 
 pub const CONNECTIONS: usize = 50;
@@ -18,6 +19,7 @@ pub const PIPELINE: usize = 16;
 const ELEMENTS: u32 = 10;
 /// The elements that a list has before the measurement. Each connection then pushes and pops in turn.
 const BACKLOG: usize = 200;
+const LARGE_BYTES: usize = 100_000;
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -32,6 +34,10 @@ pub enum Workload {
     OwnList,
     /// All connections share one list.
     OneList,
+    /// A single connection waits for each reply.
+    LoneSet,
+    GetLarge,
+    SetLarge,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -81,6 +87,9 @@ impl Cell {
             Workload::OneCounter => ("one_counter", "INCR, one key"),
             Workload::OwnList => ("distinct_lists", "LPUSH and RPOP, distinct lists"),
             Workload::OneList => ("one_list", "LPUSH and RPOP, one list"),
+            Workload::LoneSet => ("lone_set", "SET, one connection"),
+            Workload::GetLarge => ("get_100kb", "GET of 100 kB"),
+            Workload::SetLarge => ("set_100kb", "SET of 100 kB"),
         }
     }
 }
@@ -90,6 +99,8 @@ struct Client {
     cell: Cell,
     list: String,
     pops_next: bool,
+    /// Random letters and digits.
+    large_value: String,
     /// Its seed differs between measurements, because writing the same values again would change nothing.
     rng: SmallRng,
     requests: Vec<u8>,
@@ -110,6 +121,7 @@ impl Client {
                 format!("list:{index}")
             },
             pops_next: false,
+            large_value: rand::distr::Alphanumeric.sample_string(&mut rand::make_rng::<SmallRng>(), LARGE_BYTES),
             rng: rand::make_rng::<SmallRng>(),
             requests: Vec::new(),
             expected: Vec::new(),
@@ -127,9 +139,14 @@ impl Client {
         let value = || format!("{number:0VALUE_BYTES$}");
         match self.cell.workload {
             Workload::Get => self.add(&["GET", &format!("read:{key}")], b'$'),
-            Workload::Set => self.add(&["SET", &format!("string:{key}"), &value()], b'+'),
+            Workload::Set | Workload::LoneSet => self.add(&["SET", &format!("string:{key}"), &value()], b'+'),
             Workload::Hset => self.add(&["HSET", &format!("hash:{key}"), &element, &value()], b':'),
             Workload::Zadd => self.add(&["ZADD", &format!("zset:{key}"), &number.to_string(), &element], b':'),
+            Workload::GetLarge => self.add(&["GET", &format!("read-large:{}", key % LARGE_KEYS)], b'$'),
+            Workload::SetLarge => {
+                let value = value() + &self.large_value[VALUE_BYTES..];
+                self.add(&["SET", &format!("large:{}", key % LARGE_KEYS), &value], b'+');
+            }
             Workload::OneCounter => self.add(&["INCR", "counter"], b':'),
             Workload::OwnList | Workload::OneList => {
                 let list = self.list.clone();
@@ -158,7 +175,12 @@ impl Client {
             );
             if kind == b'$' {
                 let len = self.stream.read_until(b'\n', &mut reply).await?;
-                ensure!(len == VALUE_BYTES + 2, "unexpected reply {}", reply.escape_ascii());
+                let expected = if self.cell.workload == Workload::GetLarge {
+                    LARGE_BYTES
+                } else {
+                    VALUE_BYTES
+                };
+                ensure!(len == expected + 2, "unexpected reply {}", reply.escape_ascii());
             }
         }
         Ok(())
@@ -182,6 +204,11 @@ pub async fn fill(addr: SocketAddr, has_lists: bool) -> Result<()> {
         client.add(&Vec::from_iter(["MSET"].into_iter().chain(pairs)), b'+');
         client.exchange().await?;
     }
+    let large_value = client.large_value.clone();
+    for key in 0..LARGE_KEYS {
+        client.add(&["SET", &format!("read-large:{key}"), &large_value], b'+');
+        client.exchange().await?;
+    }
     let lists = (0..CONNECTIONS)
         .map(|index| format!("list:{index}"))
         .chain(["list".to_owned()]);
@@ -195,7 +222,7 @@ pub async fn fill(addr: SocketAddr, has_lists: bool) -> Result<()> {
 /// Measures one cell against `addr`. `cpu` returns the CPU time that the server has used.
 pub async fn measure(addr: SocketAddr, cell: Cell, plan: Plan, cpu: impl Fn() -> Duration) -> Result<Sample> {
     let mut clients = Vec::new();
-    for index in 0..CONNECTIONS {
+    for index in 0..if cell.workload == Workload::LoneSet { 1 } else { CONNECTIONS } {
         clients.push(Client::connect(addr, cell, index).await?);
     }
     let measured = tokio::time::timeout(plan.warm_up + plan.span + TIMEOUT, measure_workers(clients, plan, cpu));

@@ -39,7 +39,8 @@ pub struct Results(BTreeMap<(Cell, Target), Vec<Sample>>);
 /// Returns the cells whose names are selected.
 pub fn cells(is_selected: impl Fn(&str) -> bool) -> Vec<Cell> {
     let others = [Workload::OneCounter, Workload::OwnList, Workload::OneList];
-    let single = [&[Workload::Get][..], &WRITES, &others].concat();
+    let sizes = [Workload::LoneSet, Workload::GetLarge, Workload::SetLarge];
+    let single = [&[Workload::Get][..], &WRITES, &others, &sizes].concat();
     let cells = single.into_iter().map(Cell::single).chain(WRITES.map(Cell::pipelined));
     cells.filter(|cell| is_selected(&cell.name())).collect()
 }

@@ -98,8 +98,9 @@ impl Group<'_> {
 
     fn attempt(&mut self, report: &mut Report) -> Result<(), Abort> {
         let isolation = self.jobs[0].isolation;
-        let mut cx = Context::new(self.shared, Some(self.shared.storage.begin(&self.locks, isolation)?));
         let keys = self.jobs.iter().flat_map(|job| &job.keys);
+        let heads = Vec::from_iter(keys.clone().map(|key| key.head.clone()));
+        let mut cx = Context::new(self.shared, Some(self.shared.storage.begin(&self.locks, isolation, &heads)?));
         cx.load(keys.map(|key| (key.head.clone(), key.name.clone())).collect())?;
         if cx.has_elements() {
             let mut prefetch = Prefetch::default();

@@ -51,6 +51,8 @@ struct ClusterTransaction {
     isolation: Isolation,
     /// The records that a pessimistic transaction locked at its start.
     locked: RecordMap,
+    /// The records that were read at its start, until they are asked for.
+    read_ahead: RecordMap,
     /// A pessimistic transaction takes its snapshot after its locks, so that elements match the heads that it has locked.
     snapshot: Option<Snapshot>,
     /// The average size of the records that the last scan returned.
@@ -127,19 +129,33 @@ impl Drop for Cluster {
 }
 
 impl Storage for Cluster {
-    fn begin(&self, locks: &BTreeSet<Bytes>, isolation: Isolation) -> Result<Box<dyn Transaction>, Abort> {
+    fn begin(&self, locks: &BTreeSet<Bytes>, isolation: Isolation, first_keys: &[Bytes]) -> Result<Box<dyn Transaction>, Abort> {
         if !self.clock.is_set() {
             self.set_clock()?;
         }
         self.run(async {
             let client = self.clients.txn().await?.with_isolation(isolation);
-            let mut inner = client.begin(TxnOptions {
+            let options = TxnOptions {
                 pessimistic: !locks.is_empty(),
                 // Every command of a transaction arrived before its start timestamp was taken. Any commit timestamp above
                 // that therefore respects real time, and a second one from PD is unnecessary.
                 causal: true,
                 ..TxnOptions::default()
-            });
+            };
+            let (mut inner, mut read_ahead) = (client.begin(options.clone()), RecordMap::new());
+            // A serializable transaction would validate these reads.
+            if locks.is_empty() && isolation == Isolation::Snapshot && !first_keys.is_empty() {
+                match inner.batch_get(first_keys.iter().cloned()).await {
+                    Ok(found) => {
+                        let absent = first_keys.iter().map(|key| (key.clone(), None));
+                        read_ahead = absent
+                            .chain(found.into_iter().map(|(key, value)| (key, Some(value))))
+                            .collect();
+                    }
+                    Err(error) if may_be_too_large(&error) => inner = client.begin(options),
+                    Err(error) => return Err(error),
+                }
+            }
             let mut locked: RecordMap = locks.iter().map(|key| (key.clone(), None)).collect();
             if !locks.is_empty() {
                 let found = inner.batch_get_for_update(locks.iter().cloned()).await?;
@@ -154,6 +170,7 @@ impl Storage for Cluster {
                 id: start_ts.0,
                 isolation,
                 locked,
+                read_ahead,
                 record_bytes: 0,
             }) as Box<dyn Transaction>)
         })
@@ -281,8 +298,10 @@ impl Transaction for ClusterTransaction {
     fn get(&mut self, mut keys: Vec<Bytes>) -> Result<Vec<Pair>, Abort> {
         let mut pairs = Vec::new();
         keys.retain(|key| {
-            let Some(locked) = self.locked.get(key) else { return true };
-            pairs.extend(locked.clone().map(|value| (key.clone(), value)));
+            let Some(known) = self.locked.get(key).cloned().or_else(|| self.read_ahead.remove(key)) else {
+                return true;
+            };
+            pairs.extend(known.map(|value| (key.clone(), value)));
             false
         });
         if !keys.is_empty() {
@@ -406,13 +425,17 @@ async fn get_in_parts(
     while let Some(part) = parts.pop() {
         match get(part.to_vec()).await {
             Ok(found) => pairs.extend(found),
-            Err(error) if part.len() > 1 && matches!(error.hint(), Hint::Refused | Hint::RetryTransaction) => {
+            Err(error) if part.len() > 1 && may_be_too_large(&error) => {
                 parts.extend(part.chunks(part.len().div_ceil(2)));
             }
             Err(error) => return Err(error),
         }
     }
     Ok(pairs)
+}
+
+fn may_be_too_large(error: &client::Error) -> bool {
+    matches!(error.hint(), Hint::Refused | Hint::RetryTransaction)
 }
 
 async fn count(pairs: BoxStream<'static, Result<Pair, client::Error>>) -> Result<usize, client::Error> {

@@ -102,7 +102,7 @@ fn visible(versions: &[(u64, Option<Bytes>)], ts: u64) -> Option<Bytes> {
 }
 
 impl Storage for Memory {
-    fn begin(&self, locks: &BTreeSet<Bytes>, isolation: Isolation) -> Result<Box<dyn Transaction>, Abort> {
+    fn begin(&self, locks: &BTreeSet<Bytes>, isolation: Isolation, _first_keys: &[Bytes]) -> Result<Box<dyn Transaction>, Abort> {
         if !self.clock().is_set() {
             self.set_clock()?;
         }
