@@ -398,6 +398,7 @@ def images(folder, references):
     engines += [Vips(folder)] if shutil.which("vipsthumbnail") else []
     engines += [Oximg(folder)] if OXIMG else []
     cells = [("photo.jpg", "jpg"), ("photo.jpg", "webp"), ("photo.jpg", "avif"), ("progressive.jpg", "jpg"), ("large.png", "jpg"), ("large.png", "webp")]
+    cells += [("small.jpg", "jpg")]
     # As the registry has it, oximg is built without AVIF.
     able = lambda engine, cell: engine.name != "oximg" or cell[1] != "avif"
     used, table = {}, {}
@@ -447,6 +448,7 @@ def main():
     try:
         references = make(folder)
         Image.open(f"{folder}/large.png").resize((600, 450)).save(f"{folder}/small.jpg", quality=85)
+        references["small.jpg"] = Image.open(f"{folder}/small.jpg").resize((WIDTH, 300), Image.LANCZOS)
         if "images" in PARTS:
             images(folder, references)
         for part in (sources, gifs):

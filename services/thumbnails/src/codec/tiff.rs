@@ -28,6 +28,7 @@ const NAME: &str = "TIFF";
 const SAMPLES_MAX: u32 = 15;
 /// Identical strips or tiles may share their data, so together they can be this much larger than the file.
 const SHARED_BYTES_MAX: u64 = 16 << 20;
+const COMPRESSION_NONE: u32 = 1;
 const COMPRESSION_LZW: u32 = 5;
 const COMPRESSION_JPEG: u32 = 7;
 const COMPRESSION_DEFLATE: u32 = 8;
@@ -231,6 +232,10 @@ fn read(bytes: &[u8], shrink: u32) -> anyhow::Result<Channels> {
         let corner = (index % across * chunk_size.0, index / across % down * chunk_size.1);
         let size = (chunk_size.0.min(width - corner.0), chunk_size.1.min(height - corner.1));
         let chunk = match layout.compression {
+            // Some programs write wrong byte counts for such strips, so their size comes from the layout.
+            COMPRESSION_NONE if (layout.bits, layout.predictor) == (8, PREDICTOR_NONE) && !layout.is_bit_reversed => {
+                Chunk::plain(&bytes[offset as usize..], &layout, size.1)?
+            }
             2..=4 => Chunk::fax(data, &layout, size.1)?,
             COMPRESSION_JPEG => Chunk::jpeg(data, tables, &layout, jpeg_shrink)?,
             COMPRESSION_LZW | COMPRESSION_DEFLATE | COMPRESSION_OLD_DEFLATE

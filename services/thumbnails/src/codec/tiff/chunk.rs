@@ -1,5 +1,7 @@
 //! Decompresses one strip or tile of a TIFF.
 
+use std::borrow::Cow;
+
 use anyhow::{Context as _, ensure};
 use hayro_ccitt::{DecodeSettings, EncodingMode};
 
@@ -9,23 +11,23 @@ use crate::header;
 use crate::ops::resize::resized;
 
 /// Decompressed rows, each padded to whole bytes.
-pub struct Chunk {
+pub struct Chunk<'a> {
     pub size: (u32, u32),
     /// Samples per pixel.
     pub samples: usize,
     stride: usize,
-    data: Vec<u8>,
+    data: Cow<'a, [u8]>,
 }
 
-impl Chunk {
-    fn zeroed(size: (u32, u32), layout: &Layout) -> Chunk {
+impl<'a> Chunk<'a> {
+    fn zeroed(size: (u32, u32), layout: &Layout) -> Self {
         let samples = layout.chunk_samples();
         let stride = (size.0 as usize * samples * layout.bits).div_ceil(8);
         Chunk {
             size,
             samples,
             stride,
-            data: vec![0; stride * size.1 as usize],
+            data: vec![0; stride * size.1 as usize].into(),
         }
     }
 
@@ -33,20 +35,32 @@ impl Chunk {
         self.data.chunks_exact(self.stride)
     }
 
+    /// Samples of 8 bits without compression or a predictor. A single strip can hold the whole image, so it is not copied.
+    pub fn plain(data: &'a [u8], layout: &Layout, rows: u32) -> anyhow::Result<Self> {
+        let samples = layout.chunk_samples();
+        let stride = layout.chunk.0 as usize * samples;
+        Ok(Chunk {
+            size: (layout.chunk.0, rows),
+            samples,
+            stride,
+            data: data.get(..stride * rows as usize).context("the file is truncated")?.into(),
+        })
+    }
+
     /// Any compression that the `tiff` crate handles.
-    pub fn generic(decoder: &mut Decoder<'_>, index: u32, layout: &Layout) -> anyhow::Result<Chunk> {
+    pub fn generic(decoder: &mut Decoder<'_>, index: u32, layout: &Layout) -> anyhow::Result<Self> {
         let size = decoder.chunk_data_dimensions(index);
         ensure!(
             size.0 <= layout.chunk.0 && size.1 <= layout.chunk.1,
             "the size of strips or tiles is ambiguous"
         );
         let mut chunk = Chunk::zeroed(size, layout);
-        decoder.read_chunk_bytes(index, &mut chunk.data)?;
+        decoder.read_chunk_bytes(index, chunk.data.to_mut())?;
         Ok(chunk)
     }
 
     /// LZW or Deflate with 8 or 16 bits per sample, which most large files use. It takes half the time of [`Chunk::generic`].
-    pub fn lzw_or_deflate(data: &[u8], layout: &Layout, rows: u32) -> anyhow::Result<Chunk> {
+    pub fn lzw_or_deflate(data: &[u8], layout: &Layout, rows: u32) -> anyhow::Result<Self> {
         let samples = layout.chunk_samples();
         let stride = layout.chunk.0 as usize * samples * layout.bits / 8;
         let decompress = if layout.compression == COMPRESSION_LZW {
@@ -66,12 +80,12 @@ impl Chunk {
             size: (layout.chunk.0, rows),
             samples,
             stride,
-            data,
+            data: data.into(),
         })
     }
 
     /// CCITT modified Huffman, Group 3 or Group 4.
-    pub fn fax(data: &[u8], layout: &Layout, rows: u32) -> anyhow::Result<Chunk> {
+    pub fn fax(data: &[u8], layout: &Layout, rows: u32) -> anyhow::Result<Self> {
         ensure!(
             layout.bits * layout.chunk_samples() == 1,
             "fax compression requires one bit per pixel"
@@ -96,7 +110,7 @@ impl Chunk {
     }
 
     /// A JPEG whose tables may be stored once for the whole file. YCbCr is converted to RGB, and the size is divided by `shrink`.
-    pub fn jpeg(data: &[u8], tables: Option<&[u8]>, layout: &Layout, shrink: u32) -> anyhow::Result<Chunk> {
+    pub fn jpeg(data: &[u8], tables: Option<&[u8]>, layout: &Layout, shrink: u32) -> anyhow::Result<Self> {
         // The TIFF tags define the colour space. An Adobe segment passes it on to libjpeg, which would otherwise guess.
         let start = b"\xff\xd8\xff\xee\0\x0eAdobe\0\x64\0\0\0\0";
         let transform = [u8::from(layout.photometric == PHOTOMETRIC_YCBCR)];
@@ -125,7 +139,7 @@ impl Chunk {
             size: picture.size(),
             samples,
             stride: picture.stride(),
-            data: picture.pixels().to_vec(),
+            data: picture.pixels().to_vec().into(),
         })
     }
 }
@@ -163,14 +177,14 @@ fn undo_predictor(row: &mut [u8], bits: usize, samples: usize) {
     }
 }
 
-impl hayro_ccitt::Decoder for Chunk {
+impl hayro_ccitt::Decoder for Chunk<'_> {
     fn push_row(&mut self, changes: &[u32]) {
-        let (start, width) = (self.data.len(), self.size.0);
-        self.data.resize(start + self.stride, 0);
+        let (start, width, data) = (self.data.len(), self.size.0, self.data.to_mut());
+        data.resize(start + self.stride, 0);
         self.size.1 += 1;
         for run in changes.chunks(2) {
             for x in run[0]..run.get(1).map_or(width, |end| width.min(*end)) {
-                self.data[start + x as usize / 8] |= 0x80 >> (x % 8);
+                data[start + x as usize / 8] |= 0x80 >> (x % 8);
             }
         }
     }
