@@ -104,7 +104,8 @@ impl Pd {
     }
 
     /// Returns true if the cluster is known to support what is behind `gate`.
-    pub(crate) fn has(&self, gate: Gate) -> bool {
+    #[doc(hidden)]
+    pub fn has(&self, gate: Gate) -> bool {
         if self.level.level.get().has(gate) {
             return true;
         }
@@ -433,6 +434,12 @@ impl Pd {
     /// Returns a timestamp greater than all earlier ones. Concurrent callers share one request.
     pub async fn timestamp(&self) -> Result<Ts, Error> {
         self.timestamp_within(&mut self.begin()).await
+    }
+
+    /// For Ferrite's own tools. Returns the first of `count` consecutive timestamps.
+    #[doc(hidden)]
+    pub async fn timestamps(&self, count: u32) -> Result<Ts, Error> {
+        self.timestamps_within(&mut self.begin(), count).await
     }
 
     pub(crate) async fn timestamp_within(&self, call: &mut Call) -> Result<Ts, Error> {

@@ -15,7 +15,7 @@ use proto::ferrite_raft::{ApplyState, Ingest, RegionState, region_state};
 use proto::metapb::RegionEpoch;
 
 pub use dir::DirStaging;
-pub use format::{Encoder, LoadError, Loaded, Summary, Value, load, txn_range};
+pub use format::{Encoder, LoadError, Loaded, Summary, Times, Value, load, txn_range};
 pub use memory::MemStaging;
 
 use crate::{Cf, Engine, Error, Result, Snapshot, keys};

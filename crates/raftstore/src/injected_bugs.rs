@@ -35,6 +35,8 @@ base::injected_bugs! {
         MergeOverEpoch = "merge-over-epoch",
         /// Files are ingested although the region's range or members changed after they were pinned.
         IngestOverEpoch = "ingest-over-epoch",
+        /// The feeds of a region do not learn of an import.
+        ImportSkipsFeeds = "import-skips-feeds",
         /// An ingested file is deleted before its pairs and the applied index are durable.
         IngestedFileRemovedBeforeSync = "ingested-file-removed-before-sync",
         /// All peers wake at once, and a store that is behind still handles every tick.

@@ -352,7 +352,10 @@ const MEMBERS: [&str; 15] = [
 const OPERATIONS: [&str; 2] = ["rejected_stale_command", "merge_aborted"];
 
 /// Additional sites of the `txn` workload.
-const TRANSACTIONS: [&str; 29] = [
+const TRANSACTIONS: [&str; 32] = [
+    "imported",
+    "import_awaited",
+    "import_met_writer",
     "applied_far_ahead_of_log",
     "request_replayed",
     "request_replayed_to_new_leader",

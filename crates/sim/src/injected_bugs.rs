@@ -90,6 +90,7 @@ impl Bug {
             Bug::Raft(
                 raftstore::injected_bugs::Bug::LogAfterSnapshotNotKept | raftstore::injected_bugs::Bug::StalledReceiverHoldsSlots,
             ) => Workload::Absence,
+            Bug::Raft(raftstore::injected_bugs::Bug::ImportSkipsFeeds) => Workload::Feeds,
             Bug::Raft(_) => Workload::All,
             Bug::Feed(_) | Bug::Storage(storage::injected_bugs::Bug::AwaitedCheckSkipsWrites) => Workload::Feeds,
             Bug::Client(_)

@@ -213,7 +213,7 @@ pub struct Options {
     pub member_faults: Option<Recurring>,
     /// Whether stores execute PD's operators.
     pub executes_operators: bool,
-    /// Whether some raw puts and deletes are ingested as files.
+    /// Whether some raw writes and one-phase commits are ingested as files.
     pub ingests: bool,
     /// Whether stores serve change feeds, and consumers check them.
     pub feeds: bool,

@@ -151,7 +151,7 @@ pub struct StoreOptions {
     pub pessimistic_in_memory: bool,
     /// Whether the store executes PD's operators.
     pub executes_operators: bool,
-    /// Whether some raw writes are ingested as files.
+    /// Whether some raw writes and one-phase commits are ingested as files.
     pub ingests: bool,
     pub feeds: bool,
     /// Whether the store deletes expired transactional keys. That needs `feeds`.

@@ -138,7 +138,7 @@ pub fn of_import(error: crate::import::Error) -> Option<Box<errorpb::Error>> {
         })),
         E::Raw(error) => of_raw(error),
         E::Txn(error) => of_transaction(error),
-        E::Invalid(_) | E::File(_) | E::Engine(_) => return None,
+        E::Invalid(_) | E::InUse | E::File(_) | E::Engine(_) => return None,
     };
     match wire {
         WireError::Region(error) => Some(error),

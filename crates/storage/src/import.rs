@@ -11,6 +11,9 @@
 //!
 //! An unchanged epoch means unchanged members, so every quorum has a replica that can apply the entry. An attempt consumes the
 //! staged files, so the client stages them again after a failure. [`Importer::sweep`] deletes what failed attempts leave behind.
+//!
+//! A file normally brings its own timestamps, so its ingestion is a break in history. An *import* is committed at new timestamps
+//! instead, and `txn::import` explains how.
 
 mod duplicates;
 mod quorum;
@@ -34,6 +37,7 @@ use proto::import_sstpb::SstMeta;
 use proto::metapb::{Region, RegionEpoch};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use tonic::{Code, Status};
+use txn::Key;
 
 pub use self::duplicates::Duplicates;
 pub use self::writer::Writer;
@@ -41,6 +45,7 @@ use crate::ApiVersion;
 use crate::call::{self, Call, OpKind};
 use crate::raw::{self, Raw};
 use crate::txn::Txn;
+use crate::txn::import::Writes;
 
 /// Files that are being written or are staged, per store.
 const STAGED_MAX: usize = 16_384;
@@ -48,6 +53,9 @@ const STAGED_MAX: usize = 16_384;
 const WRITERS_MAX: usize = 512;
 /// A staged file that is not ingested within this time is deleted.
 const STAGED_LIFETIME: Duration = Duration::from_secs(3600);
+/// The client of an import never uses a file again after a failure.
+const IMPORT_LIFETIME: Duration = Duration::from_secs(60);
+const IMPORT_TRANSACTIONS_MAX: u64 = 1 << 14;
 /// How long a replica waits to reach the leader's epoch, for example after a split.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3);
 const CATCH_UP_POLL: Duration = Duration::from_millis(20);
@@ -65,6 +73,8 @@ pub enum Error {
     Invalid(&'static str),
     #[error("the file is not staged, or differs from the leader's; stage it again")]
     NotStaged,
+    #[error("a transaction uses keys in the range of the import")]
+    InUse,
     #[error("store {store} cannot ingest the files: {reason}")]
     Replica { store: StoreId, reason: String },
     #[error("failed to stage the file")]
@@ -157,6 +167,7 @@ struct Entry {
 struct Content {
     has_txn: bool,
     has_raw: bool,
+    is_import: bool,
     /// The lowest and the highest commit timestamp, if it has commit records.
     commits: Option<(Ts, Ts)>,
 }
@@ -167,6 +178,8 @@ struct Checked {
     files: Vec<StagedFile>,
     targets: Vec<Target>,
     commits: Option<(Ts, Ts)>,
+    /// Set if the only file is an import.
+    import: Option<Writes>,
 }
 
 impl Importer {
@@ -191,7 +204,9 @@ impl Importer {
     }
 
     /// Ingests staged files into a region that this store leads. Later files overwrite earlier ones.
-    pub async fn ingest(&self, call: &Call, metas: &[SstMeta]) -> Result<()> {
+    ///
+    /// Returns the first commit timestamp of an import, and zero for other files.
+    pub async fn ingest(&self, call: &Call, metas: &[SstMeta]) -> Result<Ts> {
         let mut call = call.clone();
         call.ctx.replica_read = false;
         let snapshot = call::snapshot(&*self.parts.kv, &call, call.now).await;
@@ -199,10 +214,10 @@ impl Importer {
             (snapshot.map(|snapshot| (snapshot.region().clone(), snapshot.term()))).map_err(Error::not_proposed)?;
         call.ctx.epoch = region.region_epoch.unwrap_or_default();
 
-        let Checked { files, targets, commits } = self.check_files(&region, metas)?;
-        let (commit_ts_min, commit_ts_max) = commits.unwrap_or_default();
+        let checked = self.check_files(&region, metas)?;
+        let (files, (commit_ts_min, commit_ts_max)) = (checked.files, checked.commits.unwrap_or_default());
         self.parts.txn.check_issued(commit_ts_max).await?;
-        let checked_fences = self.parts.txn.check_fences(&call, targets).await;
+        let checked_fences = self.parts.txn.check_fences(&call, checked.targets).await;
         call.ctx.checked_fences = checked_fences.map_err(Error::not_proposed)?;
         let ingest = Ingest {
             term,
@@ -210,6 +225,7 @@ impl Importer {
             files: files.len() as u32,
             now_seconds: self.parts.txn.expiry_clock().time_at(call.now).seconds(),
             commit_ts_min: commit_ts_min.0,
+            commit_ts: 0,
         };
         let mut request = PinRequest {
             region_id: region.id,
@@ -219,10 +235,10 @@ impl Importer {
             ..PinRequest::default()
         };
         let result = match self.pin_on_quorum(&region, &request, call.deadline).await {
-            Ok(pinned) => self.propose(&call, &region, &pinned, ingest).await,
+            Ok(pinned) => self.propose(&call, &region, &pinned, ingest, checked.import).await,
             Err(error) => Err(error),
         };
-        if !matches!(result, Ok(()) | Err(Error::Region { act: OpKind::Write, .. })) {
+        if !matches!(result, Ok(_) | Err(Error::Region { act: OpKind::Write, .. })) {
             runtime::reach("ingest_unpinned");
             request.unpin = true;
             // The sweep handles replicas that miss this.
@@ -346,6 +362,12 @@ impl Importer {
             checked.commits = widen(checked.commits, entry.content.commits);
             checked.targets.extend(entry.targets());
             checked.files.push(entry.describe(&meta.uuid));
+            if entry.content.is_import {
+                checked.import = Some(entry.writes_of_import()?);
+            }
+        }
+        if checked.import.is_some() && checked.files.len() > 1 {
+            return Err(Error::Invalid("an import must be the only file of its ingestion"));
         }
         Ok(checked)
     }
@@ -365,7 +387,14 @@ impl Importer {
         Err(Error::Replica { store, reason })
     }
 
-    async fn propose(&self, call: &Call, region: &Region, pinned: &BTreeSet<StoreId>, ingest: Ingest) -> Result<()> {
+    async fn propose(
+        &self,
+        call: &Call,
+        region: &Region,
+        pinned: &BTreeSet<StoreId>,
+        mut ingest: Ingest,
+        writes: Option<Writes>,
+    ) -> Result<Ts> {
         // A compare-and-swap or the TTL sweep must not act on a value that the files replace.
         let latch = self.parts.raw.latch_region(call).await;
         let latch = latch.ok_or(Error::not_proposed(kv::Error::StaleCommand))?;
@@ -377,19 +406,22 @@ impl Importer {
             quorum::confirm_caught_up(replication, region, self.parts.store, pinned, applied, call.deadline).await?;
         }
         let mut ctx = call.ctx.clone();
-        let stamp = match self.parts.txn.stamper() {
-            Some(stamper) => Some(stamper.stamp(&mut ctx, call.deadline).await.map_err(Error::not_proposed)?),
-            None => None,
-        };
+        let (mut import, mut stamp) = (None, None);
+        if let Some(writes) = writes {
+            let begun = self.parts.txn.begin_import(call, writes).await?;
+            ingest.commit_ts = import.insert(begun.ok_or(Error::InUse)?).commit_ts.0;
+        } else if let Some(stamper) = self.parts.txn.stamper() {
+            stamp = Some(stamper.stamp(&mut ctx, call.deadline).await.map_err(Error::not_proposed)?);
+        }
         let (sender, receiver) = oneshot::channel();
         let (raw, region) = (self.parts.raw.clone(), call.ctx.region);
         let reply = move |result| {
             raw.forget_forecast(region);
-            drop((sender.send(result), latch, stamp));
+            drop((import, sender.send(result), latch, stamp));
         };
         self.parts.replication.propose(&ctx, ingest, Box::new(reply));
         match call::await_reply(call, receiver).await.unwrap_or_else(Err) {
-            Ok(()) => Ok(()),
+            Ok(()) => Ok(Ts(ingest.commit_ts)),
             Err(source @ kv::Error::Busy { .. }) => Err(Error::not_proposed(source)),
             Err(source) => Err(Error::Region {
                 act: OpKind::Write,
@@ -406,6 +438,19 @@ impl Entry {
             bytes: self.summary.file_bytes,
             checksum: self.summary.checksum,
         }
+    }
+
+    fn writes_of_import(&self) -> Result<Writes> {
+        let is_valid = |(min, max): &(Ts, Ts)| !self.content.has_raw && max.0 - min.0 < IMPORT_TRANSACTIONS_MAX;
+        let invalid = Error::Invalid("an import must have only transactional keys, within 16384 consecutive timestamps");
+        let (min, max) = self.content.commits.filter(is_valid).ok_or(invalid)?;
+        let key = |versioned: &Bytes| Key::from_encoded(versioned.slice(..versioned.len() - size_of::<Ts>()));
+        Ok(Writes {
+            first_key: key(&self.summary.first),
+            last_key: key(&self.summary.last),
+            first_start_ts: min,
+            transactions: (max.0 - min.0 + 1) as u32,
+        })
     }
 
     /// Returns the ranges that the file writes.

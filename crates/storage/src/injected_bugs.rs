@@ -13,6 +13,8 @@ base::injected_bugs! {
         ReleaseWakesNobody = "release-wakes-nobody",
         /// A feed that has waited for the commits below a consumer's timestamp ignores the other writes in flight.
         AwaitedCheckSkipsWrites = "awaited-check-skips-writes",
+        /// Reads do not wait for an import that commits below them.
+        ImportLocksNothing = "import-locks-nothing",
         /// A follower read does not wait until the leader's read index is applied.
         FollowerReadBeforeApply = "follower-read-before-apply",
         /// A stale read does not wait until the index of the resolved timestamp is applied.

@@ -197,6 +197,7 @@ impl<'a> Action<'a> {
             Command::Gc { safe_point, keys } => self.gc(safe_point, keys),
             Command::PersistLocks { keys } => Ok(self.persist_locks(keys)),
             Command::DeleteRange { start, end, notify_only } => self.delete_range(start, end, *notify_only),
+            Command::Hold => unreachable!("a hold has no job"),
         }
     }
 

@@ -11,6 +11,7 @@ use crate::gc::SafePoints;
 use crate::key::Key;
 use crate::lock::Locked;
 use crate::read_set::ReadSet;
+use crate::scheduler::TaskId;
 
 /// A command on one region.
 #[derive(Clone, Debug, PartialEq)]
@@ -76,6 +77,8 @@ pub enum Command {
         end: Bytes,
         notify_only: bool,
     },
+    /// Keeps all other commands out of the region, from its response until [`Event::Release`](crate::scheduler::Event::Release).
+    Hold,
 }
 
 impl Command {
@@ -98,7 +101,7 @@ impl Command {
             Command::Cleanup { key, .. }
             | Command::HeartBeat { primary: key, .. }
             | Command::CheckTxnStatus(CheckTxnStatus { primary: key, .. }) => keys = std::slice::from_ref(key),
-            Command::DeleteRange { .. } => {}
+            Command::DeleteRange { .. } | Command::Hold => {}
         }
         // At most one of the lists has keys. Chaining them gives one iterator type without an allocation.
         let mutations = mutations.iter().map(|mutation| &mutation.key);
@@ -177,7 +180,8 @@ impl Command {
             Command::PessimisticRollback { .. }
             | Command::Gc { .. }
             | Command::PersistLocks { .. }
-            | Command::DeleteRange { .. } => Ts::default(),
+            | Command::DeleteRange { .. }
+            | Command::Hold => Ts::default(),
         }
     }
 
@@ -216,6 +220,7 @@ impl Command {
             Command::Gc { .. } => "collect",
             Command::PersistLocks { .. } => "store_locks",
             Command::DeleteRange { .. } => "delete_range",
+            Command::Hold => "hold",
         }
     }
 }
@@ -426,6 +431,8 @@ pub enum ResolveLock {
 pub enum Output {
     /// The output of a cleanup, rollback, resolve or range delete.
     Done,
+    /// The task that must be released.
+    Held(TaskId),
     /// `commit_ts` is the actual commit timestamp. It differs from the requested one if an earlier 1PC attempt committed.
     Committed {
         commit_ts: Ts,

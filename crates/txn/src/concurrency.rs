@@ -28,6 +28,8 @@
 //! Earlier leaders served reads that this store never saw. So the scheduler raises `max_ts` to a fresh TSO timestamp before the
 //! first async commit or 1PC in each term and range version of a region.
 //!
+//! An import has too many keys for the table, and locks their whole [range](ranges) in the same way.
+//!
 //! # Example
 //!
 //! ```text
@@ -36,6 +38,8 @@
 //! read k at 30       ignores the lock, which commits above 30; returns the old value again
 //! read k at 40       blocked by the lock
 //! ```
+
+mod ranges;
 
 use std::cell::LazyCell;
 use std::collections::BTreeMap;
@@ -48,6 +52,8 @@ use proto::kvrpcpb::KeyRange;
 use sync::RwLock;
 use sync::atomic::{AtomicU64, AtomicUsize, Ordering::SeqCst};
 
+pub use self::ranges::RangeGuard;
+use self::ranges::RangeLocks;
 use crate::error::{Error, Result};
 use crate::gc::{SafePoint, SafePoints};
 use crate::key::Key;
@@ -89,6 +95,7 @@ struct Table {
     safe_point: SafePoint,
     expiry_clock: SharedExpiryClock,
     stripes: [Stripe; STRIPES],
+    ranges: RangeLocks,
 }
 
 impl Table {
@@ -184,7 +191,10 @@ impl ConcurrencyManager {
 
     /// Fails with `Error::Locked` if an in-memory lock on `key` blocks the read. The caller must first pass the read's timestamp
     /// to [`raise_max_ts`](ConcurrencyManager::raise_max_ts), and take its snapshot after this check.
+    ///
+    /// If an import blocks the read, the region is busy. [`is_importing`](ConcurrencyManager::is_importing) lets a caller wait.
     pub fn check_key(&self, key: &Key, options: &ReadOptions) -> Result<()> {
+        self.check_imports(options.ts, |first, last| (first..=last).contains(&&key.encoded()[..]))?;
         let stripe = self.table.stripe(key);
         if stripe.is_empty() {
             return Ok(());
@@ -198,6 +208,7 @@ impl ConcurrencyManager {
     /// Like [`check_key`](ConcurrencyManager::check_key), for the encoded range `[start, end)`. An empty end is unbounded. If
     /// several locks block the read, it reports any of them.
     pub fn check_range(&self, start: &[u8], end: &[u8], options: &ReadOptions) -> Result<()> {
+        self.check_imports(options.ts, ranges::overlaps(start, end))?;
         let first = LazyCell::new(|| (Key::from_encoded(Bytes::copy_from_slice(start)), 0));
         for stripe in self.table.stripes.iter().filter(|stripe| !stripe.is_empty()) {
             let locks = stripe.locks.read();
@@ -212,7 +223,7 @@ impl ConcurrencyManager {
     /// Returns the key and `min_commit_ts` of each in-memory lock, in key order. A lock that is missing commits above the `max_ts`
     /// from before the call, unless its write is applied.
     pub fn locks_in_flight(&self) -> Vec<(Key, Ts)> {
-        let mut all = Vec::new();
+        let mut all = self.table.ranges.first_keys();
         for stripe in self.table.stripes.iter().filter(|stripe| !stripe.is_empty()) {
             let locks = stripe.locks.read();
             all.extend(locks.by_key.iter().map(|((key, _), lock)| (key.clone(), lock.min_commit_ts)));

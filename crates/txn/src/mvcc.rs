@@ -26,7 +26,7 @@ use base::{Ts, WallTime};
 use bytes::Bytes;
 
 pub use batch::{BatchScanner, Times, Visit};
-pub use changes::{ChangeSink, Version, check_unchanged, scan_changed_keys, scan_changes};
+pub use changes::{ChangeSink, Version, check_unchanged, has_record_from, scan_changed_keys, scan_changes};
 pub use expired::{ExpiredSlice, ExpirySearch};
 pub use get::{get, get_counted, get_flushed};
 pub use inspect::{History, Locks, find_transaction, history};

@@ -124,6 +124,8 @@ pub enum Event {
     Admitted { task: TaskId, bytes: u64 },
     /// From [`Effects::messages`]: a region of another stripe has this range, which may be new.
     RangeChanged(Arc<Region>),
+    /// Ends a [`Command::Hold`] that has succeeded.
+    Release { task: TaskId },
     /// The timer event, due no later than [`Effects::wake_at`].
     Tick,
 }
@@ -339,6 +341,7 @@ impl Scheduler {
             Event::Deadlock(deadlock) => self.on_deadlock(now, deadlock, &mut fx),
             Event::Admitted { task, bytes } => self.on_admitted(now, task, bytes, &mut fx),
             Event::RangeChanged(region) => self.on_range_changed(now, &region, &mut fx),
+            Event::Release { task } => self.end(now, task, &mut fx),
             Event::Tick => {}
         }
         self.fire_timers(now, &mut fx);

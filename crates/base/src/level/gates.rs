@@ -76,3 +76,9 @@ pub const LEASE_QUEUES: Gate = Gate {
     level: ClusterLevel(7),
     feature: "waiting in line for a lock",
 };
+
+/// An ingestion can commit its file at a new timestamp, without a break in history.
+pub const IMPORTS: Gate = Gate {
+    level: ClusterLevel(7),
+    feature: "importing sorted files",
+};

@@ -187,6 +187,12 @@ impl TxnClient {
         self.core.router.pd.timestamp_within(&mut self.call()).await
     }
 
+    /// For Ferrite's own tools. Returns `key` as the stores get it.
+    #[doc(hidden)]
+    pub fn wire_key(&self, key: Bytes) -> Bytes {
+        self.core.router.form.wire(key)
+    }
+
     /// Encodes `key` as a region boundary.
     pub fn border(&self, key: impl Into<Bytes>) -> Bytes {
         self.core.router.form.boundary(&self.core.router.form.wire(key.into()))

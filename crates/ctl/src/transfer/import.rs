@@ -13,7 +13,7 @@ use base::{ByteSize, KeyRange, MonoTime, WallTime, codec};
 use bytes::Bytes;
 use futures::future::join_all;
 use pd::role::Role;
-use recovery::transfer::{Chunk, Dataset, KeySet, Record, Totals, target};
+use recovery::transfer::{Chunk, Dataset, Import, KeySet, Record, Totals, target};
 use recovery::{Selection, breaks};
 use storage::ApiVersion;
 use tokio::sync::mpsc;
@@ -269,6 +269,14 @@ struct Rows {
     expired: BTreeSet<Bytes>,
 }
 
+impl Rows {
+    fn is_full(&self) -> bool {
+        self.chunk.bytes >= Import::CHUNK_BYTES
+            || self.chunk.records.len() >= Import::CHUNK_RECORDS
+            || self.expired.len() >= EXPIRED_KEYS_MAX
+    }
+}
+
 /// Rows, and the number of input bytes read so far.
 type Parsed = (Kind, Rows, usize);
 
@@ -333,10 +341,12 @@ impl Input {
 
         let label = if targets.is_some() { "import" } else { "validate" };
         let mut progress = Progress::start(label.to_owned(), self.extent.map_or(0, |(_, length)| length as usize));
+        let mut imports = BTreeMap::new();
         while let Some((kind, Rows { mut chunk, expired }, position)) = chunks.recv().await {
             chunk.records.retain(|record| !expired.contains(&record.key));
             if let Some(targets) = targets {
-                target::write(&targets[&kind], &chunk.records).await?;
+                let import = imports.entry(kind).or_insert_with(|| Import::new(&targets[&kind]));
+                import.write(&chunk.records).await?;
                 target::delete(&targets[&kind], Vec::from_iter(expired)).await?;
             } else {
                 let known = self.bounds.get(&kind).into_iter().flat_map(|(first, last)| [first, last]);
@@ -392,7 +402,7 @@ fn parse(mut reader: Reader<File>, mut rules: Rules, sender: &mpsc::Sender<Parse
             rows.expired.remove(&record.key);
             rows.chunk.push(record);
         }
-        if rows.chunk.is_full() || rows.expired.len() >= EXPIRED_KEYS_MAX {
+        if rows.is_full() {
             sender.blocking_send((kind, std::mem::take(rows), reader.position()))?;
         }
     }

@@ -36,7 +36,7 @@ pub struct AppliedBatch {
 /// Receives the changes of observed regions, in log order and before their writers get a reply. It must not block.
 pub trait Observer: Send + Sync {
     fn on_batch(&self, applied: AppliedBatch);
-    /// The region's version or its journaled ranges have changed, or a Raft snapshot has replaced its data.
+    /// The region's version or its journaled ranges have changed, or a Raft snapshot or an import has changed its data.
     fn on_reset(&self, region: RegionId);
 }
 

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::io::{self, SeekFrom};
 
-use bytes::{Buf, BufMut, Bytes};
+use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 use super::{Pin, Source, Staged, Staging, dir};
 use crate::kv::{Range, expiries, journal};
@@ -137,6 +137,15 @@ impl Encoder {
     }
 }
 
+/// What the Raft entry adds to the pairs of its files, so that all replicas store the same.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Times {
+    /// TTLs count from this time.
+    pub now_seconds: u64,
+    /// This is added to the timestamps of the commit records.
+    pub commit_ts_offset: u64,
+}
+
 /// The puts of a loaded file.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Loaded {
@@ -173,18 +182,18 @@ pub fn txn_range(staging: &dyn Staging, pin: Pin) -> Result<Option<Range>, LoadE
         // The last chunk of a stream may be empty.
         let chunks = Vec::from_iter(chunks.iter().filter(|chunk| chunk.len > 0));
         for chunk in [chunks.first(), chunks.last()].into_iter().flatten() {
-            extend(&mut range, &chunk.read(&mut *source, 0)?, size_of::<u64>());
+            extend(&mut range, &chunk.read(&mut *source, Times::default())?, size_of::<u64>());
         }
         Ok(range)
     };
     read().map_err(|source| LoadError::of_file(pin, source))
 }
 
-/// Loads a pinned file into the engine. TTLs count from `now_seconds`.
+/// Loads a pinned file into the engine.
 ///
 /// This is idempotent but not atomic. Column families are loaded in the order of their numbers, so a reader never finds a commit
 /// record without its value.
-pub fn load(staging: &dyn Staging, pin: Pin, now_seconds: u64, engine: &dyn Engine) -> Result<Loaded, LoadError> {
+pub fn load(staging: &dyn Staging, pin: Pin, times: Times, engine: &dyn Engine) -> Result<Loaded, LoadError> {
     let unreadable = |source| LoadError::of_file(pin, source);
     let mut source = staging.open(pin).map_err(unreadable)?;
     let mut loaded = Loaded::default();
@@ -193,7 +202,7 @@ pub fn load(staging: &dyn Staging, pin: Pin, now_seconds: u64, engine: &dyn Engi
         let cf = cf.ok_or_else(|| unreadable(corrupt("unknown column family")))?;
         let mut failure = None;
         let chunks = chunks.iter().map_while(|chunk| {
-            let pairs = chunk.read(&mut *source, now_seconds);
+            let pairs = chunk.read(&mut *source, times);
             let pairs = pairs.map_err(|error| failure = Some(error)).ok()?;
             if cf == journal::SOURCE_CF {
                 extend(&mut loaded.raw_range, &pairs, 0);
@@ -243,16 +252,19 @@ struct Chunk {
 }
 
 impl Chunk {
-    fn read(&self, source: &mut dyn Source, now_seconds: u64) -> io::Result<Vec<(Bytes, Bytes)>> {
-        let mut body = vec![0; self.len as usize];
+    fn read(&self, source: &mut dyn Source, mut times: Times) -> io::Result<Vec<(Bytes, Bytes)>> {
+        let mut body = BytesMut::zeroed(self.len as usize);
         source.seek(SeekFrom::Start(self.offset))?;
         source.read_exact(&mut body)?;
         if checksum(self.stream, &body) != self.checksum {
             return Err(corrupt("checksum mismatch"));
         }
-        let (mut body, mut pairs) = (Bytes::from(body), Vec::new());
+        if self.stream != Cf::Write as u8 {
+            times.commit_ts_offset = 0;
+        }
+        let mut pairs = Vec::new();
         while !body.is_empty() {
-            pairs.push(take_pair(&mut body, now_seconds).ok_or_else(|| corrupt("malformed pair"))?);
+            pairs.push(take_pair(&mut body, times).ok_or_else(|| corrupt("malformed pair"))?);
         }
         Ok(pairs)
     }
@@ -284,20 +296,23 @@ fn index(source: &mut dyn Source) -> io::Result<BTreeMap<u8, Vec<Chunk>>> {
     }
 }
 
-fn take_pair(body: &mut Bytes, now_seconds: u64) -> Option<(Bytes, Bytes)> {
+fn take_pair(body: &mut BytesMut, times: Times) -> Option<(Bytes, Bytes)> {
     let (key_len, value_len) = (usize::from(body.try_get_u16().ok()?), body.try_get_u32().ok()? as usize);
     let ttl_from_end = usize::from(body.try_get_u8().ok()?);
     if body.len() < key_len + value_len {
         return None;
     }
-    let (key, value) = (body.split_to(key_len), body.split_to(value_len));
-    if ttl_from_end == 0 {
-        return Some((key, value));
+    let (mut key, mut value) = (body.split_to(key_len), body.split_to(value_len));
+    if times.commit_ts_offset > 0 {
+        // Timestamps are stored inverted, so that newer ones sort first.
+        let ts = key.last_chunk_mut()?;
+        *ts = u64::from_be_bytes(*ts).checked_sub(times.commit_ts_offset)?.to_be_bytes();
     }
-    let mut value = value.to_vec();
-    let ttl = value[value_len.checked_sub(ttl_from_end)?..].first_chunk_mut::<8>()?;
-    *ttl = u64::from_be_bytes(*ttl).saturating_add(now_seconds).to_be_bytes();
-    Some((key, value.into()))
+    if ttl_from_end > 0 {
+        let ttl = value[value_len.checked_sub(ttl_from_end)?..].first_chunk_mut::<8>()?;
+        *ttl = u64::from_be_bytes(*ttl).saturating_add(times.now_seconds).to_be_bytes();
+    }
+    Some((key.freeze(), value.freeze()))
 }
 
 fn checksum(stream: u8, body: &[u8]) -> u32 {

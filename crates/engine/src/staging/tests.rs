@@ -42,7 +42,7 @@ fn interleaved_column_families_round_trip() {
         file.pin(PIN).expect("pin");
         assert_eq!(staging.pinned().expect("list"), [PIN]);
         let engine = MemEngine::new();
-        assert_eq!(load(staging, PIN, 0, &engine).expect("load").keys, 4000);
+        assert_eq!(load(staging, PIN, Times::default(), &engine).expect("load").keys, 4000);
         for (cf, key, value) in pairs() {
             assert_eq!(
                 engine.get(cf, &keys::data_key(&key)).expect("get").as_deref(),
@@ -63,7 +63,11 @@ fn loading_applies_deletes_and_resolves_ttls() {
     batch.put(Cf::RawDefault, "za", "old");
     engine.write(batch).expect("write");
     small_file(&staging).pin(PIN).expect("pin");
-    load(&staging, PIN, 0x100, &engine).expect("load");
+    let times = Times {
+        now_seconds: 0x100,
+        ..Times::default()
+    };
+    load(&staging, PIN, times, &engine).expect("load");
     let found = [b"za", b"zb"].map(|key| engine.get(Cf::RawDefault, key).expect("get"));
     assert_eq!(found, [None, Some(Bytes::from_static(b"v\0\0\0\0\0\0\x01\x07!"))]);
 }
@@ -95,7 +99,7 @@ fn every_bit_flip_and_truncation_is_detected() {
         for corrupt in [&flipped[..], &content[..bit / 8]] {
             let mut file = staging.create().expect("create");
             file.write_all(corrupt).and_then(|()| file.pin(PIN)).expect("pin");
-            assert!(load(&staging, PIN, 0, &MemEngine::new()).is_err(), "bit {bit}");
+            assert!(load(&staging, PIN, Times::default(), &MemEngine::new()).is_err(), "bit {bit}");
         }
     }
 }
@@ -207,7 +211,10 @@ fn an_encrypted_file_has_the_checksum_of_a_plain_one_and_holds_its_key() {
     keyring.rotate(base::WallTime(0)).expect("rotate");
     let retire = || keyring.retire(|| staging.key_usage(), || Ok(())).expect("retire");
     retire();
-    assert_eq!(load(&staging, PIN, 0, &MemEngine::new()).expect("load").keys, 20_000);
+    assert_eq!(
+        load(&staging, PIN, Times::default(), &MemEngine::new()).expect("load").keys,
+        20_000
+    );
     staging.remove(PIN);
     retire();
     assert!(!keyring.ids().contains(&key));

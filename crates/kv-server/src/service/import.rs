@@ -7,6 +7,7 @@ use backup::store::BackupService;
 use base::{Ts, runtime};
 use engine::kv;
 use futures::{Stream, StreamExt, TryStreamExt};
+use net::tenants::Registry;
 use net::{limits, listen};
 use proto::ferrite_raft::ingestion_server::{Ingestion, IngestionServer};
 use proto::ferrite_raft::{Done, PinRequest};
@@ -33,6 +34,7 @@ pub struct ImportService {
     importer: Arc<Importer>,
     backups: BackupService,
     identity: Identity,
+    tenants: Registry,
 }
 
 /// A message of a `Write` or `RawWrite` stream.
@@ -42,11 +44,12 @@ enum Chunk<B> {
 }
 
 impl ImportService {
-    pub fn new(importer: Arc<Importer>, backups: BackupService, identity: Identity) -> ImportService {
+    pub fn new(importer: Arc<Importer>, backups: BackupService, identity: Identity, tenants: Registry) -> ImportService {
         ImportService {
             importer,
             backups,
             identity,
+            tenants,
         }
     }
 
@@ -153,6 +156,16 @@ impl ImportSst for ImportService {
         // Tools send an empty request to find out whether the RPC is served.
         if ssts.is_empty() {
             return Ok(Response::new(IngestResponse::default()));
+        }
+        // A restore ignores the state and the quotas of a keyspace, but an import must not.
+        let keyspace = context
+            .as_ref()
+            .filter(|context| context.api_version() == kvrpcpb::ApiVersion::V2);
+        let is_limited = keyspace.is_some_and(|context| self.tenants.rules().keyspace(context.keyspace_id).is_some());
+        if is_limited && ssts.iter().any(|sst| sst.ferrite_is_import) {
+            return Err(Status::failed_precondition(
+                "the keyspace has a quota or is not enabled: use transactions",
+            ));
         }
         let (importer, call) = (self.importer.clone(), self.call(context.as_deref(), timeout));
         // Spawned, so that a client that disconnects does not leave pinned files behind.

@@ -2,8 +2,9 @@
 //!
 //! A replica that cannot load the files stops before the entry. Its peer then retries, and requests a Raft snapshot.
 
+use base::Ts;
 use engine::kv::{Error as KvError, view};
-use engine::staging::{self, LoadError, Loaded, Pin};
+use engine::staging::{self, LoadError, Loaded, Pin, Times};
 use proto::ferrite_raft::{Command, Ingest};
 use tracing::warn;
 
@@ -38,9 +39,13 @@ impl Applier {
         let ranges = pins.iter().map(|pin| staging::txn_range(&*self.staging, *pin));
         let loaded = match ranges.collect::<std::result::Result<Vec<_>, _>>() {
             Ok(ranges) => {
-                let records = self.txn_ingestion_records(ranges, base::Ts(ingest.commit_ts_min), ts);
+                let records = self.txn_ingestion_records(ranges, Ts(ingest.commit_ts_min), ts);
                 self.announce_breaks(&records)?;
-                let load = |pin: &Pin| staging::load(&*self.staging, *pin, ingest.now_seconds, &*self.engine);
+                let times = Times {
+                    now_seconds: ingest.now_seconds,
+                    commit_ts_offset: ingest.commit_ts.saturating_sub(ingest.commit_ts_min),
+                };
+                let load = |pin: &Pin| staging::load(&*self.staging, *pin, times, &*self.engine);
                 let files: std::result::Result<Vec<Loaded>, _> = pins.iter().map(load).collect();
                 files.map(|files| (files, records))
             }
@@ -52,6 +57,8 @@ impl Applier {
                 self.put_keys += files.iter().map(|file| file.keys).sum::<u64>();
                 self.note_ingested_expiry(files.iter().map(|file| file.expires_at).min().unwrap_or_default());
                 self.put_feed_records(records);
+                // An import has no stamp, and so no break. Feeds subscribe again, and their scans find its rows.
+                self.is_feed_reset |= ingest.commit_ts != 0 && !injected_bugs::on(Bug::ImportSkipsFeeds);
                 self.put_feed_records(self.raw_ingestion_records(&files, ts));
             }
             Err(LoadError::Engine(source)) if !source.is_transient() => {

@@ -71,7 +71,7 @@ pub(super) async fn start(
     runtime::spawn(backups.clone().sweep_journals());
     let routes = Routes::new(node.tikv().into_server())
         .add_service(backups.server())
-        .add_service(ImportService::new(importer, backups, node.identity).server())
+        .add_service(ImportService::new(importer, backups, node.identity, node.tenants.clone()).server())
         .add_service(feed_service.change_data_server())
         .add_service(feed_service.admin_server())
         .add_service(net::tenants::confirm_server(node.tenants.clone()));

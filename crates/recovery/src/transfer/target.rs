@@ -78,23 +78,30 @@ async fn apply(cluster: &Dataset, records: &[Record], write_batch: impl AsyncFn(
     written
 }
 
-/// Splits records into batches with disjoint key ranges, which touch few regions and can be written in any order.
-fn batches(records: &[Record]) -> Vec<Vec<&Record>> {
+/// Returns them in key order.
+pub(super) fn last_of_each_key(records: &[Record]) -> Vec<&Record> {
     let mut sorted: Vec<&Record> = records.iter().rev().collect();
     sorted.sort_by_key(|record| &record.key);
     sorted.dedup_by_key(|record| &record.key);
-    let (mut batches, mut bytes) = (Vec::<Vec<&Record>>::new(), 0);
-    for record in sorted {
-        bytes += record.size();
-        match batches.last_mut() {
-            Some(batch) if batch.len() < BATCH_RECORDS_MAX && bytes <= BATCH_BYTES_MAX => batch.push(record),
-            _ => {
-                batches.push(vec![record]);
-                bytes = record.size();
-            }
-        }
-    }
-    batches
+    sorted
+}
+
+/// Splits records into batches with disjoint key ranges, which touch few regions and can be written in any order.
+fn batches(records: &[Record]) -> Vec<Vec<&Record>> {
+    Vec::from_iter(split_sorted(&last_of_each_key(records)).map(<[_]>::to_vec))
+}
+
+/// Splits sorted records into the parts that one transaction writes.
+pub(super) fn split_sorted<'a, 'r>(mut records: &'a [&'r Record]) -> impl Iterator<Item = &'a [&'r Record]> {
+    std::iter::from_fn(move || {
+        let mut bytes = 0;
+        let fitting = records.iter().take(BATCH_RECORDS_MAX).take_while(|record| {
+            bytes += record.size();
+            bytes <= BATCH_BYTES_MAX
+        });
+        let count = fitting.count().max(1);
+        records.split_off(..count)
+    })
 }
 
 async fn put_batch(cluster: &Dataset, batch: &[&Record]) -> Result<(), client::Error> {

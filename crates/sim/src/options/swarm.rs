@@ -29,6 +29,8 @@ const SESSION_CYCLE_SEEDS: u64 = 47;
 const SESSION_SEEDS: u64 = 28;
 /// One in this many seeds of the basic workloads has the longest keys.
 const LONG_KEY_SEEDS: u64 = 41;
+/// One of this many transactional seeds commits by imports where it can.
+const IMPORT_SEEDS: u64 = 5;
 /// It leaves room for the names of the transactional workloads' keys.
 const LONG_PREFIX: &[u8] = &[b'k'; limits::KEY_BYTES_MAX - 8];
 /// A lease of 800 ms on a slow clock must end within 900 ms on a fast one.
@@ -66,6 +68,11 @@ impl Options {
                 Workload::Txn => options.txn.key_prefix = LONG_PREFIX,
                 _ => {}
             }
+        }
+        let has_one_phase_commits =
+            workload == Workload::Txn || (workload == Workload::Feeds && Workload::under_feeds(seed) == Workload::Txn);
+        if has_one_phase_commits && seed % IMPORT_SEEDS == 1 {
+            (options.ingests, options.txn.one_phase, options.txn.pessimistic) = (true, 1.0, 0.2);
         }
         options
     }

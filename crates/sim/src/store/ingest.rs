@@ -18,6 +18,7 @@ use raftstore::peer::Event;
 use storage::call::{self, Call, OpKind};
 use storage::import::{Error, Importer, Replication};
 use tonic::Status;
+use txn::command::{Assertion, Op, Prewrite};
 
 use super::host::{Action, Host};
 use crate::message::Message;
@@ -107,11 +108,43 @@ pub async fn write(host: &Host, importer: &Importer, call: &Call, content: Conte
     if matches!(&content, Content::Txn(versions) if versions.is_empty()) {
         return Ok(());
     }
+    ingest(host, importer, call, content, false).await.map(drop)
+}
+
+/// Commits a one-phase prewrite of plain puts and deletes as an import. Returns `None` if it must run as a prewrite instead.
+pub async fn import(host: &Host, importer: &Importer, call: &Call, prewrite: &Prewrite) -> Option<Result<Ts, kv::Error>> {
+    if !prewrite.one_phase || prewrite.is_pessimistic() || prewrite.reads.is_some() || prewrite.mutations.is_empty() {
+        return None;
+    }
+    let mut versions = Vec::new();
+    for mutation in &prewrite.mutations {
+        let is_plain = mutation.ttl == Default::default() && mutation.assertion == Assertion::None && !mutation.read_ts.is_some();
+        let value = match &mutation.op {
+            Op::Put(value) if is_plain => Some(value.clone()),
+            Op::Delete if is_plain => None,
+            _ => return None,
+        };
+        let (key, ts) = (mutation.key.user().expect("clients encode their keys"), prewrite.start_ts);
+        versions.push(Version { key, value, ts });
+    }
+    versions.sort_by(|a, b| a.key.cmp(&b.key));
+    match ingest(host, importer, call, Content::Txn(versions), true).await {
+        Err(kv::Error::Busy { .. }) => None,
+        Ok(commit_ts) => {
+            host.enqueue(Action::Count("imported"));
+            Some(Ok(commit_ts))
+        }
+        Err(error) => Some(Err(error)),
+    }
+}
+
+async fn ingest(host: &Host, importer: &Importer, call: &Call, content: Content, is_import: bool) -> Result<Ts, kv::Error> {
     let region = call::snapshot(host, call, call.now).await?.region().clone();
     let meta = SstMeta {
         uuid: host.next_id().to_string().into(),
         region_id: region.id,
         region_epoch: region.region_epoch,
+        ferrite_is_import: is_import,
         ..SstMeta::default()
     };
     let file = File { meta, content };
@@ -128,9 +161,9 @@ pub async fn write(host: &Host, importer: &Importer, call: &Call, content: Conte
     }))
     .await;
     match importer.ingest(call, &[file.meta]).await {
-        Ok(()) => {
+        Ok(commit_ts) => {
             host.enqueue(Action::Count("ingested"));
-            Ok(())
+            Ok(commit_ts)
         }
         Err(Error::Region {
             act: OpKind::Write,
@@ -147,6 +180,10 @@ pub async fn write(host: &Host, importer: &Importer, call: &Call, content: Conte
                 reason: "the ingest command was not proposed",
             })
         }
+        // The prewrite that follows finds the same obstacle, if it concerns its keys.
+        Err(Error::InUse | Error::Txn(_)) if is_import => Err(kv::Error::Busy {
+            reason: "the import was not proposed",
+        }),
         Err(Error::Engine(error)) if error.is_transient() => Err(kv::Error::DiskFull { store: host.id().0 }),
         Err(other) => panic!("a valid ingestion failed: {}", base::log::chain(&other)),
     }

@@ -12,11 +12,12 @@ use proto::errorpb;
 use proto::ferrite_read::SafeTsResponse;
 use proto::kvrpcpb::{self, IsolationLevel, KvPair, LockInfo, Op, ReadIndexRequest, ReadIndexResponse};
 use storage::call::{self, Call};
+use storage::import::Importer;
 use storage::raw::{self, Raw, Swap};
 use storage::trace::Trace;
 use storage::txn::read::Scan;
 use storage::txn::{Txn, wire};
-use txn::command::{PessimisticLock, Wait};
+use txn::command::{PessimisticLock, Prewritten, Wait};
 use txn::lock::Locked;
 use txn::mvcc::{Isolation, ReadOptions};
 use txn::{Command, Key, Lock, LockKind, Output, scheduler};
@@ -76,7 +77,16 @@ async fn append(raw: &Raw, call: &Call, key: Bytes, element: &Bytes) -> raw::Res
     }
 }
 
-pub async fn transactional(host: &Host, txn: &Txn, call: &Call, action: TxnAction) -> TxnResult {
+pub async fn transactional(host: &Host, txn: &Txn, importer: Option<&Importer>, call: &Call, action: TxnAction) -> TxnResult {
+    if let (Some(importer), TxnAction::Command(Command::Prewrite(prewrite))) = (importer, &action)
+        && let Some(imported) = super::ingest::import(host, importer, call, prewrite).await
+    {
+        let prewritten = Prewritten {
+            one_phase_commit_ts: imported.map_err(|source| Arc::new(txn::Error::Region { proposed: true, source }))?,
+            ..Prewritten::default()
+        };
+        return Ok(TxnReply::Output(Output::Prewritten(prewritten)));
+    }
     dispatch(host, txn, call, action).await.map_err(|error| match error {
         storage::txn::Error::Txn(txn::Error::Engine(engine::Error::Corrupt { .. })) => Arc::new(txn::Error::Region {
             proposed: false,

@@ -190,9 +190,9 @@ impl Service {
         } = request;
         let (txn, mut call) = (self.txn.clone(), call(self.api, now, ctx));
         call.stale = read_mode == ReadMode::Stale;
-        let host = self.host.clone();
+        let (host, importer) = (self.host.clone(), self.importer.clone());
         self.respond(from, async move {
-            let result = requests::transactional(&host, &txn, &call, action).await;
+            let result = requests::transactional(&host, &txn, importer.as_deref(), &call, action).await;
             Message::TxnResponse(TxnResponse { id, result })
         });
     }

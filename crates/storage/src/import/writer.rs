@@ -11,7 +11,7 @@ use proto::import_sstpb::SstMeta;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use txn::{SHORT_VALUE_MAX, Write, WriteKind};
 
-use super::{Content, Entry, Error, Importer, Result, STAGED_LIFETIME, StagedFiles, widen};
+use super::{Content, Entry, Error, IMPORT_LIFETIME, Importer, Result, STAGED_LIFETIME, StagedFiles, widen};
 use crate::ApiVersion;
 use crate::raw::{self, api};
 use crate::txn::keys::Keys;
@@ -58,7 +58,10 @@ impl Writer {
                 ..meta.clone()
             },
             encoder: encoder.map_err(|error| Error::of_file(store, error))?,
-            content: Content::default(),
+            content: Content {
+                is_import: meta.ferrite_is_import,
+                ..Content::default()
+            },
             key: Vec::new(),
             staged: importer.staged.clone(),
             slot,
@@ -167,11 +170,16 @@ impl Writer {
             length: summary.file_bytes,
             ..self.meta
         };
+        let lifetime = if self.content.is_import {
+            IMPORT_LIFETIME
+        } else {
+            STAGED_LIFETIME
+        };
         let entry = Entry {
             file,
             summary,
             content: self.content,
-            expires: runtime::now() + STAGED_LIFETIME,
+            expires: runtime::now() + lifetime,
             _slot: self.slot,
         };
         let _replaced = self

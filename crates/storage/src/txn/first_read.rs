@@ -24,7 +24,7 @@ impl Txn {
             return Some(0);
         }
         options.ts = self
-            .take_timestamp(call.now + WAIT_MAX.min(call.deadline.since(call.now) / 2))
+            .take_timestamps(1, call.now + WAIT_MAX.min(call.deadline.since(call.now) / 2))
             .await?;
         if injected_bugs::on(Bug::FirstReadReusesTimestamp) {
             options.ts = self.concurrency.max_ts();
@@ -40,9 +40,10 @@ impl Txn {
         Some(first)
     }
 
-    pub(super) async fn take_timestamp(&self, deadline: base::MonoTime) -> Option<Ts> {
-        let ts = trace::wait(Stage::Tso, std::pin::pin!(self.shell.timestamp_queue.take(deadline))).await?;
-        self.concurrency.raise_max_ts_limit(ts);
-        Some(ts)
+    /// Returns the first of `count` new timestamps.
+    pub(super) async fn take_timestamps(&self, count: u32, deadline: base::MonoTime) -> Option<Ts> {
+        let first = trace::wait(Stage::Tso, std::pin::pin!(self.shell.timestamp_queue.take(count, deadline))).await?;
+        self.concurrency.raise_max_ts_limit(Ts(first.0 + u64::from(count) - 1));
+        Some(first)
     }
 }

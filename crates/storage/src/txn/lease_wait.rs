@@ -112,7 +112,7 @@ impl Txn {
     }
 
     async fn timestamp_for_waiter(&self, call: &Call) -> Result<Ts> {
-        let ts = self.take_timestamp(call.deadline.min(call.now + READ_TIMEOUT)).await;
+        let ts = self.take_timestamps(1, call.deadline.min(call.now + READ_TIMEOUT)).await;
         ts.ok_or(region(NO_TIMESTAMP))
     }
 }

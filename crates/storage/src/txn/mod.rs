@@ -21,6 +21,7 @@ mod first_read;
 mod fixture;
 pub mod flashback;
 pub mod gc;
+pub(crate) mod import;
 pub mod keys;
 mod lease_queues;
 mod lease_wait;

@@ -94,7 +94,10 @@ impl Txn {
     }
 
     async fn get_once(&self, call: &Call, key: &Key, options: &mut ReadOptions) -> Result<Option<Found>> {
-        self.concurrency.check_key(key, options)?;
+        if self.concurrency.check_key(key, options).is_err() {
+            Box::pin(self.wait_for_import_of(call, key, options.ts)).await;
+            self.concurrency.check_key(key, options)?;
+        }
         let snapshot = self.read_view(call, options, || vec![range_of(key)]).await?;
         let get = |quota: fn() -> ResponseQuota| {
             let (snapshot, key, options) = (snapshot.clone(), key.clone(), options.clone());
@@ -137,9 +140,18 @@ impl Txn {
         options: &mut ReadOptions,
         with_ts: bool,
     ) -> Result<Collected> {
-        let check =
-            |(at, (_, key)): (usize, &(Bytes, Key))| Some((at, Blocker::of(self.concurrency.check_key(key, options).err()?)));
-        let mut in_memory: BTreeMap<usize, Blocker> = keys.iter().enumerate().filter_map(check).collect();
+        let mut in_memory = BTreeMap::new();
+        for (at, (_, key)) in keys.iter().enumerate() {
+            if self.concurrency.check_key(key, options).is_ok() {
+                continue;
+            }
+            Box::pin(self.wait_for_import_of(call, key, options.ts)).await;
+            match self.concurrency.check_key(key, options) {
+                Ok(()) => {}
+                Err(busy @ TxnError::Region { .. }) => return Err(busy.into()),
+                Err(blocked) => drop(in_memory.insert(at, Blocker::of(blocked))),
+            }
+        }
         let ranges = || keys.iter().map(|(_, key)| range_of(key)).collect();
         let snapshot = self.read_view(call, options, ranges).await?;
         let options = options.clone();
@@ -356,9 +368,19 @@ impl Txn {
         if self.concurrency.check_range(start, end, options).is_ok() {
             return Ok(false);
         }
-        let until = call.now + MEMORY_LOCK_WAIT_MAX.min(call.deadline.since(call.now) / 2);
-        Box::pin(self.wait_for_commits(start, end, options, until)).await?;
+        Box::pin(async {
+            self.wait_for_imports(start, end, options.ts, import_wait_limit(call)).await;
+            let now = runtime::now();
+            let until = now + MEMORY_LOCK_WAIT_MAX.min(call.deadline.since(now) / 2);
+            self.wait_for_commits(start, end, options, until).await
+        })
+        .await?;
         Ok(true)
+    }
+
+    async fn wait_for_import_of(&self, call: &Call, key: &Key, ts: Ts) {
+        let KeyRange { start_key, end_key } = range_of(key);
+        self.wait_for_imports(&start_key, &end_key, ts, import_wait_limit(call)).await;
     }
 
     /// Waits until no in-memory lock blocks a read of an encoded range. At `until`, it fails with one that does.
@@ -369,6 +391,7 @@ impl Txn {
         options: &ReadOptions,
         until: MonoTime,
     ) -> txn::Result<()> {
+        self.wait_for_imports(start, end, options.ts, until).await;
         loop {
             let locked = match self.concurrency.check_range(start, end, options) {
                 Err(TxnError::Locked(locked)) => locked,
@@ -416,6 +439,11 @@ impl Txn {
     pub(super) async fn snapshot(&self, call: &Call) -> Result<SnapshotRef> {
         call::snapshot(&*self.kv, call, runtime::now()).await.map_err(region)
     }
+}
+
+/// Leaves half of the call's time, so that its client learns why it has to retry.
+fn import_wait_limit(call: &Call) -> MonoTime {
+    call.now + call.deadline.since(call.now) / 2
 }
 
 /// Returns the range that contains only `key`.

@@ -39,6 +39,8 @@ pub struct Shell {
     pub lease_queues: Arc<LeaseQueues>,
     pub timestamp_queue: Arc<TimestampQueue>,
     pub stamper: OnceLock<Arc<Stamper>>,
+    /// Notified when an import has ended.
+    pub imported: Notify,
     /// The range deletions that may have a timestamp, but are not applied yet.
     range_deletions: AtomicU64,
     stripes: Vec<Stripe>,
@@ -114,6 +116,7 @@ impl Shell {
             contention: Contention::new(config, concurrency),
             lease_queues: LeaseQueues::new(kv.clone()),
             stamper: OnceLock::new(),
+            imported: Notify::new(),
             range_deletions: AtomicU64::new(0),
             kv,
             timestamps,

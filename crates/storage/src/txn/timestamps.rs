@@ -59,13 +59,13 @@ impl TimestampQueue {
         Some(Ts(last.0 + 1 - u64::from(count)))
     }
 
-    /// Returns one timestamp, or `None` if PD does not respond in time.
-    pub async fn take(self: &Arc<Self>, deadline: MonoTime) -> Option<Ts> {
-        if let Some(ts) = self.try_take(1) {
+    /// Returns the first of `count` timestamps, or `None` if PD does not respond in time.
+    pub async fn take(self: &Arc<Self>, count: u32, deadline: MonoTime) -> Option<Ts> {
+        if let Some(ts) = self.try_take(count) {
             return Some(ts);
         }
         let (sender, receiver) = oneshot::channel();
-        self.request(&Spawner::current(), 1, Box::new(move |ts| _ = sender.send(ts)));
+        self.request(&Spawner::current(), count, Box::new(move |ts| _ = sender.send(ts)));
         Box::pin(runtime::timeout_at(deadline, receiver)).await?.ok()?
     }
 

@@ -123,6 +123,14 @@ pub fn check_unchanged(
     walk(&mut *newer, true, check).map(drop)
 }
 
+/// Returns true if `[start, end)` has a record of any kind at or above `ts`, which is not zero.
+pub fn has_record_from(snapshot: &dyn RegionSnapshot, (start, end): (&[u8], &[u8]), ts: Ts) -> Result<bool> {
+    let mut newer = snapshot.cursor(Cf::Write, start, end)?;
+    newer.bypass_cache();
+    newer.skip_versions_up_to(ts.0 - 1);
+    Ok(!walk(&mut *newer, true, |versioned, _| Ok(split(versioned)?.1 < ts))?)
+}
+
 /// Returns false if `visit` has ended the walk.
 pub(super) fn walk(cursor: &mut dyn Cursor, forward: bool, mut visit: impl FnMut(&[u8], &[u8]) -> Result<bool>) -> Result<bool> {
     let mut proceeds = Ok(true);

@@ -96,7 +96,7 @@ impl Scheduler {
         let region = task.ctx.region;
         let keys: Vec<Key> = task.command.keys().cloned().collect();
         let request = match &*task.command {
-            Command::DeleteRange { .. } => LatchRequest::range(region),
+            Command::DeleteRange { .. } | Command::Hold => LatchRequest::range(region),
             // A command that only scans needs no latches.
             _ if keys.is_empty() => {
                 self.task(id).memory = self.memory.in_range(region, b"", b"");
@@ -112,6 +112,10 @@ impl Scheduler {
     }
 
     pub(super) fn take_snapshot(&mut self, now: MonoTime, id: TaskId, fx: &mut Effects) {
+        if matches!(&*self.task(id).command, Command::Hold) {
+            self.set_state(now, id, State::Holding);
+            return self.respond(now, id, Ok(Output::Held(id)), fx);
+        }
         self.set_state(now, id, State::Snapshot);
         let task = self.task(id);
         fx.snapshots.push((id, task.ctx.clone()));
@@ -430,6 +434,7 @@ impl Scheduler {
                 self.respond(now, id, Err(late(false)), fx)
             }
             State::Writing(_) | State::Following => self.respond(now, id, Err(late(true)), fx),
+            State::Holding => unreachable!("a task that has responded has no timer"),
         }
     }
 

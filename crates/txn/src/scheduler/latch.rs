@@ -10,7 +10,7 @@
 //! A command latches its region and then its keys in ascending order, and waits at the first latch that is taken. It holds its
 //! latches from before its snapshot until its write has finished.
 //!
-//! Key latches are exclusive. The region latch is shared, except that a range delete holds it exclusively. Otherwise a commit
+//! Key latches are exclusive. The region latch is shared, except that a range delete or an import holds it exclusively. Otherwise a commit
 //! could read its lock before the range delete and write after it, leaving a record without its value. A command that scans a
 //! region for locks takes no latches, because the result may change immediately anyway. It then latches the keys that it found
 //! and reads them again.
@@ -76,7 +76,7 @@ impl LatchRequest {
         }
     }
 
-    /// Creates the request of a command that deletes a range of `region`.
+    /// Creates the request of a command that needs all of `region`.
     pub fn range(region: RegionId) -> LatchRequest {
         LatchRequest {
             latch_ids: vec![LatchId::Region(region)],

@@ -45,6 +45,8 @@ pub enum State {
     Paused { until: MonoTime },
     /// Waits for another transaction's lock.
     Waiting,
+    /// Holds the region until it is released.
+    Holding,
 }
 
 /// The work that remains after a write has finished.
@@ -144,7 +146,7 @@ impl Task {
             State::Latching => Some(Stage::Latch),
             State::Snapshot => Some(Stage::Snapshot),
             State::Syncing(_) | State::Stamping(_) => Some(Stage::Tso),
-            State::Running => None,
+            State::Running | State::Holding => None,
             State::Writing(_) | State::Following => Some(Stage::Replicate),
             State::Waiting => Some(Stage::LockWait),
         };

@@ -62,7 +62,7 @@ impl Backups {
             store_address: kv_server::adapters::backups::store_address(base.pd.link.clone()),
         });
         Backups {
-            imports: ImportService::new(importer, service.clone(), identity),
+            imports: ImportService::new(importer, service.clone(), identity, base.security.tenants.clone()),
             service,
         }
     }

@@ -1,5 +1,7 @@
 //! `ferrite ctl data import`, `export` and `migrate`.
 
+mod files;
+
 use std::process::Output;
 
 use base::Ts;
@@ -59,7 +61,7 @@ fn hours_left(record: &Value) -> Option<i64> {
     Some((expires_at.duration_since(jiff::Timestamp::now()).as_mins() + 30) / 60)
 }
 
-/// A CSV file with 600 keys that fill more than one chunk.
+/// A CSV file with 600 keys that fill more than one chunk of a migration.
 fn large_csv() -> String {
     let rows = (0..600).map(|number| format!("k{number:03},{number:08000}\n"));
     format!("key,value\n{}", rows.collect::<String>())
@@ -93,17 +95,19 @@ fn files_round_trip_with_binary_data_and_ttls() {
 #[test]
 fn import_validates_first_and_the_last_value_wins() {
     let site = Site::start("v1", "raft.entry-max = \"1MiB\"");
+    // An import has larger chunks. What follows these rows is in the second one.
+    let large_csv = || large_csv() + &format!("k000,{}\n", "x".repeat(1_000_000)).repeat(12);
     site.write("large.csv", &format!("{}z,{}\n", large_csv(), "x".repeat(1 << 20)));
     site.write("bad.csv", &(large_csv() + "z,1,5\n"));
     site.write("ttl.csv", "key,value,ttl\na,1\nb,2,1h\n");
     site.write("good.csv", &(large_csv() + "k000,last\nk599,last\n"));
     site.must_fail("data import ttl.csv --raw", 2, "ttl.csv: line 3");
     for mode in ["--raw", "--txn"] {
-        site.must_fail(&format!("data import bad.csv {mode}"), 2, "bad.csv: line 602");
+        site.must_fail(&format!("data import bad.csv {mode}"), 2, "bad.csv: line 614");
         site.must_fail(
             &format!("data import large.csv {mode}"),
             2,
-            "line 602: the value has 1048576 bytes",
+            "line 614: the value has 1048576 bytes",
         );
         assert!(site.must(&format!("data export {mode}")).is_empty());
         site.must(&format!("data import good.csv {mode}"));

@@ -597,6 +597,7 @@ fn answer(outcome: Result<Output>) -> Answer {
             Ts(0) => Answer::Done,
             Ts(ts) => Answer::At(ts),
         },
+        Ok(Output::Held(_)) => unreachable!("a hold has no action"),
         Ok(Output::Status(status)) => match status {
             TxnStatus::Locked { .. } => Answer::Locked,
             TxnStatus::Committed { commit_ts } => Answer::Committed(commit_ts.0),

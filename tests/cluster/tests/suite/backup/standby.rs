@@ -3,6 +3,7 @@
 mod chains;
 mod fences;
 mod history;
+mod imports;
 mod locks;
 mod reads;
 mod timeline;

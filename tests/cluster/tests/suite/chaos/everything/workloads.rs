@@ -45,7 +45,9 @@ impl Workload for Imports {
 
     async fn step(&mut self, run: &Run, random: &mut StdRng) -> Result<()> {
         let table = &mut self.0[random.random_range(0..2)];
-        let changes = table.random_puts(random, 100);
+        // The larger ones go into sorted files.
+        let keys_max = if random.random() { 100 } else { 1500 };
+        let changes = table.random_puts(random, keys_max);
         let mut lines = String::new();
         for (key, value) in &changes {
             let value = value.as_deref().unwrap_or_default();
