@@ -21,13 +21,14 @@ use std::sync::Arc;
 
 use base::{MonoTime, RegionId, Ts, runtime};
 use engine::kv;
+use proto::kvrpcpb::KeyRange;
 use tokio::sync::oneshot;
 use txn::concurrency::RangeGuard;
 use txn::mvcc::{self, Locks};
 use txn::scheduler::{Event, TaskId};
 use txn::{Command, Key, Output};
 
-use super::read::{range_of, region, run_blocking_read};
+use super::read::{region, run_blocking_read};
 use super::shell::Shell;
 use super::{Result, Txn};
 use crate::call::Call;
@@ -74,8 +75,11 @@ impl Txn {
     pub(crate) async fn begin_import(&self, call: &Call, writes: Writes) -> Result<Option<Import>> {
         let (first, last, start_ts) = (writes.first_key, writes.last_key, writes.first_start_ts);
         let hold = self.hold(call).await?;
-        let mut range = range_of(&last);
-        range.start_key = first.encoded().clone();
+        // The end follows all versions of the last key. No other encoded key starts with that one.
+        let range = KeyRange {
+            start_key: first.encoded().clone(),
+            end_key: [last.encoded(), &[0xff; size_of::<Ts>() + 1][..]].concat().into(),
+        };
         let memory = self.memory_locks(call, &range.start_key, &range.end_key);
         let snapshot = self.snapshot(call).await?;
         self.concurrency.check_ranges_safe_point(|| vec![range.clone()], start_ts)?;
@@ -91,7 +95,7 @@ impl Txn {
         let range = self.concurrency.lock_range(first, last);
         let commit_ts_min = range.min_commit_ts().max(Ts(start_ts.0 + 1));
         let locked = Locked {
-            _range: Some(range).filter(|_| !injected_bugs::on(Bug::ImportLocksNothing)),
+            _range: (!injected_bugs::on(Bug::ImportLocksNothing)).then_some(range),
             _hold: hold,
         };
         let commit_ts = self
@@ -135,5 +139,43 @@ impl Txn {
         };
         self.shell.send(id, event);
         Ok(receiver.await.map_err(|_| region(kv::Error::Shutdown))??)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+    use crate::txn::fixture::{Store, commit, put};
+    use crate::txn::tests::call;
+
+    #[tokio::test]
+    async fn a_lock_or_a_later_record_on_any_key_of_the_range_stops_an_import() {
+        for (key, is_inside) in [("a", false), ("b", true), ("c", true), ("d", true), ("d\0", false)] {
+            let (store, call) = (Store::start(Default::default()).await, call(Duration::from_secs(20)));
+            let (first_start_ts, start_ts) = (store.timestamp(), store.timestamp());
+            let is_stopped = async || {
+                let writes = Writes {
+                    first_key: Key::from_user(b"b"),
+                    last_key: Key::from_user(b"d"),
+                    first_start_ts,
+                    transactions: 1,
+                };
+                match store.txn.begin_import(&call, writes).await {
+                    Ok(import) => import.is_none(),
+                    // The fixture issues no timestamps, so an import that passes the checks fails at its last step.
+                    Err(error) => {
+                        assert_eq!(error.to_string(), region(NO_TIMESTAMP).to_string());
+                        false
+                    }
+                }
+            };
+            let prewrite = Command::Prewrite(put(key, "1", start_ts));
+            store.txn.run(&call, prewrite).await.unwrap();
+            assert_eq!(is_stopped().await, is_inside, "a lock on {key:?}");
+            store.txn.run(&call, commit(key, start_ts, store.timestamp())).await.unwrap();
+            assert_eq!(is_stopped().await, is_inside, "a record of {key:?}");
+        }
     }
 }
