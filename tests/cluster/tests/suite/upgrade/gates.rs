@@ -69,6 +69,9 @@ async fn use_features(cluster: &Cluster) {
     txn.settled().await;
 
     let backups = tempfile::tempdir().unwrap();
+    let rows = backups.path().join("rows.csv");
+    std::fs::write(&rows, format!("key,value\nimported,{}\n", "0".repeat(300 << 10))).unwrap();
+    run(&["data", "import", rows.to_str().unwrap(), "--txn"]);
     run(&["scan", "--raw", "--limit", "5"]);
     run(&["scan", "--txn", "--limit", "5"]);
     run(&["flashback", "--prefix", "session", "--to-time", &before, "--yes"]);

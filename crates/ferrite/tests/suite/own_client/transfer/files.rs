@@ -1,6 +1,6 @@
 //! Imports that are large enough for sorted files.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use client::{Api, ClientOptions, Keyspace, ScanOptions, TxnClient, TxnOptions, WatchOptions};
 use futures::TryStreamExt;
@@ -16,10 +16,14 @@ fn rows(tag: &str) -> Vec<(String, String)> {
 }
 
 impl Site {
-    fn import(&self, rows: &[(String, String)], options: &str) {
+    /// Returns true if files have carried all rows.
+    fn import(&self, rows: &[(String, String)], options: &str) -> bool {
+        let prewrites = || self.cluster.nodes[0].metric(r#"ferrite_txn_command_seconds_count{command="prewrite"}"#);
+        let before = prewrites();
         let lines: String = rows.iter().map(|(key, value)| format!("{key},{value}\n")).collect();
         self.write("rows.csv", &format!("key,value\n{lines}"));
         self.must(&format!("data import rows.csv {options}"));
+        prewrites() == before
     }
 
     async fn client(&self, api: Api) -> TxnClient {
@@ -31,17 +35,11 @@ impl Site {
     }
 }
 
-/// Also returns true if the commit timestamps are consecutive. Only a file has that, because PD skips one for each request.
-async fn read_all(client: &TxnClient) -> (BTreeMap<String, String>, bool) {
+async fn must_have(client: &TxnClient, expected: Vec<(String, String)>) {
     let snapshot = client.snapshot(client.timestamp().await.unwrap());
-    let entries: Vec<_> = snapshot.scan_entries(.., ScanOptions::default()).try_collect().await.unwrap();
-    let commits = BTreeSet::from_iter(entries.iter().map(|entry| entry.commit_ts.0));
-    assert!(commits.len() > 1, "a watch must get small transactions");
-    let pairs = entries.iter().map(|entry| (text(&entry.key), text(&entry.value)));
-    (
-        pairs.collect(),
-        commits.last().unwrap() - commits.first().unwrap() < commits.len() as u64,
-    )
+    let pairs: Vec<_> = snapshot.scan(.., ScanOptions::default()).try_collect().await.unwrap();
+    let pairs = pairs.iter().map(|(key, value)| (text(key), text(value)));
+    assert!(pairs.eq(expected.into_iter().rev()));
 }
 
 fn text(bytes: &[u8]) -> String {
@@ -53,18 +51,18 @@ async fn a_file_reaches_watches_as_rows_and_changes_no_snapshot() {
     for (api, client_api, options) in [("v1", Api::V1, ""), ("v2", Api::V2(Keyspace::Id(0)), "--keyspace 0")] {
         let site = Site::start(api, "");
         let client = site.client(client_api).await;
-        site.import(&rows("old"), options);
+        assert!(site.import(&rows("old"), options));
         let before = client.snapshot(client.timestamp().await.unwrap());
         let watch_options = WatchOptions {
             old_values: true,
             ..WatchOptions::default()
         };
         let mut watch = client.watch(.., watch_options).await.unwrap();
-        site.import(&rows("new"), options);
+        assert!(site.import(&rows("new"), options));
 
-        assert!(read_all(&client).await == (BTreeMap::from_iter(rows("new")), true));
+        must_have(&client, rows("new")).await;
         assert_eq!(before.get("k0000").await.unwrap().unwrap(), "old0-");
-        let mut seen = Vec::new();
+        let (mut seen, mut commits) = (Vec::new(), BTreeSet::new());
         while seen.len() < ROWS {
             let batch = tokio::time::timeout(TIMEOUT, watch.try_next())
                 .await
@@ -73,7 +71,9 @@ async fn a_file_reaches_watches_as_rows_and_changes_no_snapshot() {
                 .unwrap();
             let old_and_new = |change: &client::Change| (text(change.old_value.as_ref().unwrap()), text(&change.value));
             seen.extend(batch.changes.iter().map(old_and_new));
+            commits.extend(batch.changes.iter().map(|change| change.commit_ts));
         }
+        assert!(commits.len() > 2, "a watch must get small transactions");
         let expected = rows("old")
             .into_iter()
             .zip(rows("new"))
@@ -91,11 +91,11 @@ async fn a_lock_in_the_range_or_a_quota_makes_an_import_use_transactions() {
         ..TxnOptions::default()
     });
     holder.lock_keys(["k0000-between"]).await.unwrap();
-    site.import(&rows("locked"), "--keyspace 0");
+    assert!(!site.import(&rows("locked"), "--keyspace 0"));
     holder.rollback().await.unwrap();
-    assert!(read_all(&client).await == (BTreeMap::from_iter(rows("locked")), false));
+    must_have(&client, rows("locked")).await;
 
     site.must("keyspace quota DEFAULT --space 1GiB");
-    site.import(&rows("limited"), "--keyspace 0");
-    assert!(read_all(&client).await == (BTreeMap::from_iter(rows("limited")), false));
+    assert!(!site.import(&rows("limited"), "--keyspace 0"));
+    must_have(&client, rows("limited")).await;
 }

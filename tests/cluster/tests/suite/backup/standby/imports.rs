@@ -8,6 +8,7 @@ async fn a_log_and_a_standby_get_the_rows_of_imported_files() {
     let (source, target, backups) = (Cluster::one_short(&[]), Cluster::one_short(&[]), Backups::new());
     let (primary, standby) = (Clients::of(&source).await, Clients::of(&target).await);
     let [url, file] = ["log", "rows.csv"].map(|name| backups.at(name));
+    primary.put_both("k0000", "earlier").await;
     primary.split("k1000").await;
     let followers = [follow_log(&source, &url, &[]), follow_source(&target, &source, &["--txn"])];
     let catch_up = async || {
