@@ -15,8 +15,8 @@ use crate::response::Format;
 pub const ITEMS_MAX: usize = 2_000_000;
 /// The largest integer that every JSON library keeps exact.
 pub const EXACT_MAX: i64 = (1 << 53) - 1;
-/// As in `{"mutations": [{"key": {"hex": "00"}}]}`.
-const DEPTH_MAX: usize = 4;
+/// As in `{"reads": [{"reverse_of": {"end": {"hex": "00"}}}]}`.
+const DEPTH_MAX: usize = 5;
 const FIELDS_MAX: usize = 16;
 const NAME_BYTES_MAX: usize = 64;
 /// A body can have this many values, and one more for each [`BYTES_PER_VALUE`]. Its size thus limits the memory of its tree.

@@ -48,6 +48,15 @@ fn a_commit_keeps_every_field() {
 }
 
 #[test]
+fn the_range_of_a_reverse_scan_can_be_hexadecimal() {
+    let body = br#"{"ts": "7", "run": 7, "reads": [{"start": "b", "reverse_of": {"start": {"hex": "61"}}}]}"#;
+    let Ok(Operation::Write(write)) = parse_as("commit", body) else {
+        panic!("it is valid");
+    };
+    assert_eq!(write.attempt.expect("a run").reversed, [(0, ("a"..).into())]);
+}
+
+#[test]
 fn an_invalid_request_names_its_field() {
     let nested = format!(r#"{{"key": {}"#, "[".repeat(100_000));
     for (name, body, field) in [
@@ -64,7 +73,7 @@ fn an_invalid_request_names_its_field() {
         ("get", r#"{"key": "a", "stale_snapshot": "1.61.62.7"}"#, "stale_snapshot"),
         ("get", r#"{"key": "a", "stale_snapshot": "1.61.62.7.0", "ts": "7"}"#, "ts"),
         ("get", r#"{"key": "a", "ts": "18446744073709551615"}"#, "ts"),
-        ("get", &nested, "key[0][0][0]"),
+        ("get", &nested, "key[0][0][0][0]"),
         ("put", r#"{"key": "a", "value": {"name": "ada"}}"#, "value"),
         ("put", r#"{"key": "a", "value": "", "ttl": 5}"#, "ttl"),
         ("put", r#"{"key": "a", "value": "", "ttl_ms": 0}"#, "ttl_ms"),
